@@ -17,34 +17,34 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-func at(sec int64) time.Time { return time.Unix(sec, 123456789).UTC() }
+func testTime(sec int64) time.Time { return time.Unix(sec, 123456789).UTC() }
 
-// full has every field set.
-func full() audit.Record {
+// fullRecord returns a record with every field set.
+func fullRecord() audit.Record {
 	return audit.Record{
-		Kind: audit.KindDecision, Time: at(1_800_000_000), RequestID: "r-1", TraceID: "t-1", Route: "billing",
+		Kind: audit.KindDecision, Time: testTime(1_800_000_000), RequestID: "r-1", TraceID: "t-1", Route: "billing",
 		Method: "GET", Host: "billing.example.com",
 		Path: "/a b\"\\\n\x01ü\u2028", SourceIP: "203.0.113.7", Destination: "http://10.0.0.5:8080",
 		Actor: audit.Actor{Subject: "okta/1", Email: "ana@example.com", SessionID: "s", ProvisioningKey: "k1",
 			MintingProvisioningKey: "k2",
-			MintingNode:            "n2", SigningKID: "n2.1", Groups: []string{"okta/a", "…+2"}, SignedInAt: at(3),
-			CheckedAt: at(4)},
+			MintingNode:            "n2", SigningKID: "n2.1", Groups: []string{"okta/a", "…+2"}, SignedInAt: testTime(3),
+			CheckedAt: testTime(4)},
 		Decision: audit.Deny, Reason: "no", Policies: []string{"a", "b"}, Manifest: "9f86",
 		Revision: audit.Revision{Epoch: 1, Index: 42}, ViewAgeMS: 17,
 		Node: "n1", Region: "eu-west", Status: 403, BytesIn: 1, BytesOut: 2, DurationMS: 1.25, UpstreamReceipt: "x",
 		DecisionID: audit.ID{Node: "n1", Run: "0000000000000001", Seq: 7},
-		Gap:        &audit.Span{Count: 3, Reason: "full", From: at(1), To: at(2), Route: "billing"},
-		Refusals:   &audit.Span{Count: 4, Reason: "no session", From: at(3), To: at(4)},
+		Gap:        &audit.Span{Count: 3, Reason: "full", From: testTime(1), To: testTime(2), Route: "billing"},
+		Refusals:   &audit.Span{Count: 4, Reason: "no session", From: testTime(3), To: testTime(4)},
 		Detail:     map[string]string{"b": "2", "a": "1"},
 	}
 }
 
-func TestARecordIsReadBackAsItWas(t *testing.T) {
+func TestRecordJSONRoundTrip(t *testing.T) {
 	t.Parallel()
 	for name, r := range map[string]audit.Record{
-		"full":            full(),
-		"least":           {Kind: audit.KindAdmin, Time: at(5)},
-		"a part of actor": {Kind: audit.KindSignIn, Time: at(5), Actor: audit.Actor{SigningKID: "k"}},
+		"full":            fullRecord(),
+		"least":           {Kind: audit.KindAdmin, Time: testTime(5)},
+		"a part of actor": {Kind: audit.KindSignIn, Time: testTime(5), Actor: audit.Actor{SigningKID: "k"}},
 		"zero":            {},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -52,40 +52,44 @@ func TestARecordIsReadBackAsItWas(t *testing.T) {
 			body := r.AppendJSON(nil)
 			got, err := audit.Decode(body)
 			if err != nil {
-				t.Fatalf("%v in %s", err, body)
+				t.Fatalf("Decode failed: %v; input: %s", err, body)
 			}
 			if diff := cmp.Diff(r, got); diff != "" {
-				t.Error(diff)
+				t.Errorf("decoded record differs (-want +got):\n%s", diff)
 			}
-			var theirs map[string]any
-			if err := json.Unmarshal(body, &theirs); err != nil {
-				t.Error(err)
+
+			var fromAppendJSON map[string]any
+			if err := json.Unmarshal(body, &fromAppendJSON); err != nil {
+				t.Errorf("AppendJSON produced invalid JSON: %v", err)
 			}
 			standard, err := json.Marshal(r)
 			if err != nil {
 				t.Fatal(err)
 			}
-			var ours map[string]any
-			if err := json.Unmarshal(standard, &ours); err != nil {
+			var fromMarshal map[string]any
+			if err := json.Unmarshal(standard, &fromMarshal); err != nil {
 				t.Fatal(err)
 			}
-			if diff := cmp.Diff(ours, theirs); diff != "" {
-				t.Errorf("encoding/json writes other fields: %s", diff)
+
+			if diff := cmp.Diff(fromMarshal, fromAppendJSON); diff != "" {
+				t.Errorf("fields differ (-json.Marshal +AppendJSON):\n%s", diff)
 			}
 		})
 	}
 }
 
-func TestWhatJSONCannotSayBecomesZero(t *testing.T) {
+func TestAppendJSONReplacesUnrepresentableValues(t *testing.T) {
 	t.Parallel()
 	r := audit.Record{Kind: "x\xff", DurationMS: math.NaN(), Time: time.Date(12000, 1, 1, 0, 0, 0, 0, time.UTC)}
 	got, err := audit.Decode(r.AppendJSON(nil))
 	if err != nil || got.DurationMS != 0 || !got.Time.IsZero() || got.Kind != "x\ufffd" {
-		t.Errorf("%+v, %v", got, err)
+		t.Errorf("Decode = %+v, %v; want a zero duration, a zero time and U+FFFD for the invalid byte in the kind",
+			got, err)
 	}
 }
 
-// The bytes of a record are hashed, so their form must not change. Strings are examined in words of 8 bytes.
+// Records are hashed byte for byte, so their encoding must never change. The encoder scans strings in
+// 8-byte words, so the test tries every byte value at every position.
 func TestEachByteIsEscapedAtEachPosition(t *testing.T) {
 	for c := range 256 {
 		char := string([]byte{byte(c)})
@@ -100,11 +104,12 @@ func TestEachByteIsEscapedAtEachPosition(t *testing.T) {
 		case c >= utf8.RuneSelf:
 			want = "\ufffd"
 		}
+
 		for length := 1; length <= 25; length++ {
 			for at := range length {
 				before, after := strings.Repeat("~", at), strings.Repeat(" ", length-at-1)
 				if got := string(audit.AppendString(nil, before+char+after)); got != `"`+before+want+after+`"` {
-					t.Fatalf("%q is encoded as %q", before+char+after, got)
+					t.Fatalf("AppendString(%q) = %q, want the byte encoded as %q", before+char+after, got, want)
 				}
 			}
 		}
@@ -112,17 +117,17 @@ func TestEachByteIsEscapedAtEachPosition(t *testing.T) {
 }
 
 func TestEncodingAllocatesNothing(t *testing.T) {
-	r, buf := full(), make([]byte, 0, 4096)
+	r, buf := fullRecord(), make([]byte, 0, 4096)
 	r.Detail = map[string]string{"a": "1", "b": "2", "c": "3"}
 	if n := testing.AllocsPerRun(10, func() { r.AppendJSON(buf) }); n != 0 {
 		t.Errorf("a record with details takes %v allocations, want none", n)
 	}
 }
 
-func TestClipMakesTheWorstRecordFit(t *testing.T) {
+func TestClipFitsWorstCaseRecordIntoMaxBody(t *testing.T) {
 	t.Parallel()
 	worst := strings.Repeat("\x01", 5_000)
-	r := full()
+	r := fullRecord()
 	r.Kind, r.RequestID, r.TraceID, r.Route, r.Method, r.Host, r.Path = audit.Kind(worst), worst, worst,
 		worst, worst, worst, worst
 	r.SourceIP, r.Destination, r.Decision, r.Reason, r.Manifest, r.Node, r.Region = worst, worst, worst,
@@ -135,38 +140,41 @@ func TestClipMakesTheWorstRecordFit(t *testing.T) {
 		r.Policies = append(r.Policies, worst)
 		r.Detail[worst[:100+i]] = worst
 	}
+
 	before := r.AppendJSON(nil)
 	clipped := r.Clip()
+
 	if body := clipped.AppendJSON(nil); len(body) > audit.MaxBody {
-		t.Errorf("%d bytes after clipping, at most %d", len(body), audit.MaxBody)
+		t.Errorf("clipped record has %d bytes, want at most %d", len(body), audit.MaxBody)
 	}
 	if !bytes.Equal(before, r.AppendJSON(nil)) {
 		t.Error("Clip changed the record that it was called on")
 	}
 	if !strings.HasSuffix(clipped.Path, "…+2952") {
-		t.Errorf("the path ends in %q", clipped.Path[len(clipped.Path)-20:])
+		t.Errorf("clipped path ends in %q, want the suffix …+2952", clipped.Path[len(clipped.Path)-20:])
 	}
 }
 
-func TestDecodeIsBounded(t *testing.T) {
+func TestDecodeRejectsOversizedAndMalformedInput(t *testing.T) {
 	t.Parallel()
 	if _, err := audit.Decode(make([]byte, audit.MaxBody+1)); !fault.Is(err, fault.Invalid) {
-		t.Error(err)
+		t.Errorf("Decode of an oversized record: got error %v, want Invalid", err)
 	}
 	if _, err := audit.Decode([]byte("{")); !fault.Is(err, fault.Invalid) {
-		t.Error(err)
+		t.Errorf("Decode of malformed JSON: got error %v, want Invalid", err)
 	}
 }
 
-func TestIDsAreReadBack(t *testing.T) {
+func TestParseID(t *testing.T) {
 	t.Parallel()
 	id := audit.ID{Node: "n1", Run: "r", Seq: 1 << 60}
 	if got, err := audit.ParseID(id.String()); got != id || err != nil {
-		t.Errorf("%v, %v", got, err)
+		t.Errorf("ParseID = %v, %v; want %v and no error", got, err, id)
 	}
+
 	for _, s := range []string{"", "n1", "n1/r", "n1/r/", "n1/r/-1", "/r/1", "n1//1", "n1/r/1/2"} {
 		if id, err := audit.ParseID(s); !fault.Is(err, fault.Invalid) {
-			t.Errorf("%q: %v, %v", s, id, err)
+			t.Errorf("ParseID(%q) = %v, %v; want an Invalid error", s, id, err)
 		}
 	}
 }
@@ -174,38 +182,42 @@ func TestIDsAreReadBack(t *testing.T) {
 func FuzzRecordEncoding(f *testing.F) {
 	f.Add("billing", "/p", "ana@example.com", "a\x00\"\\", int64(1), 1.5, uint64(3))
 	f.Add("\xff", "\u2028", "é", "\n", int64(-1), math.Inf(1), uint64(0))
+
 	f.Fuzz(func(t *testing.T, route, path, email, detail string, n int64, d float64, count uint64) {
-		r := audit.Record{Kind: audit.KindOutcome, Time: at(n & 0xffffffff), Route: route, Path: path,
+		r := audit.Record{Kind: audit.KindOutcome, Time: testTime(n & 0xffffffff), Route: route, Path: path,
 			Actor:     audit.Actor{Email: email},
 			ViewAgeMS: n, DurationMS: d, Policies: []string{detail}, Detail: map[string]string{detail: path},
 			Gap: &audit.Span{Count: count, Reason: detail}}
 		body := r.AppendJSON(nil)
 		if len(body) > audit.MaxBody {
-			t.Skip("longer than a record may be: Clip cuts it before, and has tests of its own")
+			t.Skip("the record exceeds MaxBody; Clip prevents that in production and is tested separately")
 		}
+
 		got, err := audit.Decode(body)
 		if err != nil {
-			t.Fatalf("%v in %q", err, body)
+			t.Fatalf("Decode failed: %v; input: %q", err, body)
 		}
+
 		if math.IsNaN(d) || math.IsInf(d, 0) {
 			r.DurationMS = 0
 		}
 		for _, s := range []string{route, path, email, detail} {
 			if !utf8.ValidString(s) {
-				return // it was valid JSON: no more is promised
+				return // invalid UTF-8 need not round-trip; it only has to produce valid JSON
 			}
 		}
 		if diff := cmp.Diff(r, got); diff != "" {
-			t.Error(diff)
+			t.Errorf("decoded record differs (-want +got):\n%s", diff)
 		}
 	})
 }
 
 func FuzzDecodeRecord(f *testing.F) {
-	r := full()
+	r := fullRecord()
 	f.Add(r.AppendJSON(nil))
 	f.Add([]byte(`{"revision":"1","time":"x"}`))
 	f.Add([]byte(`{"decision_id":"a/b","detail":{"a":1}}`))
+
 	r.Gap, r.Refusals, r.Detail, r.UpstreamReceipt = nil, nil, map[string]string{"a": "b"}, ""
 	r.Path, r.Reason = "/", "r"
 	f.Add(r.AppendJSON(nil))
@@ -216,35 +228,39 @@ func FuzzDecodeRecord(f *testing.F) {
 		`{"time":"2026-03-01T12:00:00+02:00"}`, `{"time":null}`, `{"revision":""}`, `{"kind":"a"`} {
 		f.Add([]byte(odd))
 	}
+
 	f.Fuzz(func(t *testing.T, body []byte) {
 		r, err := audit.Decode(body)
 		var want audit.Record
 		if wantErr := json.Unmarshal(body, &want); len(body) <= audit.MaxBody && (err == nil) != (wantErr == nil) {
-			t.Fatalf("%q: %v, but encoding/json says %v", body, err, wantErr)
+			t.Fatalf("Decode(%q): got error %v, but encoding/json returns %v; want both to accept or both to reject",
+				body, err, wantErr)
 		}
 		if err != nil {
 			return
 		}
-		want.Content = r.Content // encoding/json does not read it
+
+		want.Content = r.Content // encoding/json does not decode this field
 		if diff := cmp.Diff(want, r); diff != "" {
-			t.Fatalf("%q is read otherwise than by encoding/json: %s", body, diff)
+			t.Fatalf("decoding of %q differs (-encoding/json +Decode):\n%s", body, diff)
 		}
+
 		once := r.AppendJSON(nil)
 		if len(once) > audit.MaxBody {
 			return
 		}
 		again, err := audit.Decode(once)
 		if err != nil {
-			t.Fatalf("our own encoding %q: %v", once, err)
+			t.Fatalf("Decode rejected the output of AppendJSON %q: %v", once, err)
 		}
 		if twice := again.AppendJSON(nil); string(once) != string(twice) {
-			t.Errorf("not deterministic: %q, %q", once, twice)
+			t.Errorf("encoding is not deterministic: first %q, then %q", once, twice)
 		}
 	})
 }
 
 func BenchmarkRecordEncode(b *testing.B) {
-	r := full()
+	r := fullRecord()
 	r.Gap, r.Refusals, r.Detail = nil, nil, nil
 	buf := make([]byte, 0, 2048)
 	b.ReportAllocs()

@@ -12,64 +12,68 @@ import (
 
 const run = audit.Run(5)
 
-// auditLog is n records with a checkpoint, and the edge after it, every ten.
+// auditLog returns the frames of a run of n records. A checkpoint and the tree's edge follow every tenth
+// record.
 func auditLog(t testing.TB, r audit.Run, n int, first map[string]string) []audit.Frame {
 	t.Helper()
 	tree := audit.NewTree()
 	out := []audit.Frame{audit.EdgeOf(r, tree)}
+
 	for i := range n {
-		rec := audit.Record{Kind: audit.KindDecision, Time: at(int64(i)), Path: fmt.Sprint(i)}
+		rec := audit.Record{Kind: audit.KindDecision, Time: testTime(int64(i)), Path: fmt.Sprint(i)}
 		if i == 0 && first != nil {
-			rec = audit.Record{Kind: audit.KindRun, Time: at(0), Detail: first}
+			rec = audit.Record{Kind: audit.KindRun, Time: testTime(0), Detail: first}
 		}
 		if i == 15 {
-			rec = audit.Record{Kind: audit.KindGap, Time: at(15), Gap: &audit.Span{Count: 4}}
+			rec = audit.Record{Kind: audit.KindGap, Time: testTime(15), Gap: &audit.Span{Count: 4}}
 		}
 		body := rec.AppendJSON(nil)
 		tree.Append(audit.LeafHash(body))
 		out = append(out, audit.Frame{Run: r, Seq: uint64(i), Body: body})
 		if i%10 == 9 {
-			out = append(out, noteOf(t, r, tree, 1), audit.EdgeOf(r, tree))
+			out = append(out, checkpointFrame(t, r, tree, 1), audit.EdgeOf(r, tree))
 		}
 	}
+
 	return out
 }
 
-func noteOf(t testing.TB, r audit.Run, tree *audit.Tree, by byte) audit.Frame {
+func checkpointFrame(t testing.TB, r audit.Run, tree *audit.Tree, keySeed byte) audit.Frame {
 	c := audit.Checkpoint{Mesh: "m", Node: "n1", Run: r, Size: tree.Size(), Root: tree.Root(),
-		Time: at(int64(tree.Size()))}
-	return audit.Frame{Kind: audit.CheckpointFrame, Run: r, Seq: c.Size, Body: checkpoint(t, c, by)}
+		Time: testTime(int64(tree.Size()))}
+	return audit.Frame{Kind: audit.CheckpointFrame, Run: r, Seq: c.Size, Body: signCheckpoint(t, c, keySeed)}
 }
 
 func verify(frames ...[]audit.Frame) audit.Report {
-	v := audit.Verifier{NodeKey: func(string) (ed25519.PublicKey, error) { return public(1), nil }}
+	v := audit.Verifier{NodeKey: func(string) (ed25519.PublicKey, error) { return testPublicKey(1), nil }}
 	for _, f := range slices.Concat(frames...) {
 		v.Add("n1", f)
 	}
 	return v.Report()
 }
 
-func TestAWholeTrailIsProved(t *testing.T) {
+func TestVerifierProvesIntactLog(t *testing.T) {
 	t.Parallel()
 	r := verify(auditLog(t, run, 35, nil))
 	got := r.Runs[0]
 	if !r.OK() || got.Records != 35 || got.Proved != 30 || got.Size != 30 || got.Checkpoints != 3 ||
 		got.Gaps != 4 {
-		t.Errorf("%+v", got)
+		t.Errorf("run report = %+v, want an OK run with 35 records, 30 proved, size 30, 3 checkpoints and 4 gaps", got)
 	}
+
 	want := audit.Finding{Node: "n1", Run: run.String(), Kind: audit.FindingUnproved, From: 30, To: 35,
 		Text: "no checkpoint covers them"}
 	if len(got.Findings) != 1 || got.Findings[0] != want {
-		t.Errorf("findings %v", got.Findings)
+		t.Errorf("findings = %v, want only %v", got.Findings, want)
 	}
 }
 
-// at finds the frame of a record.
-func find(frames []audit.Frame, kind audit.FrameKind, seq uint64) int {
+// findFrame returns the index of the frame with the given kind and sequence number.
+func findFrame(frames []audit.Frame, kind audit.FrameKind, seq uint64) int {
 	return slices.IndexFunc(frames, func(f audit.Frame) bool { return f.Kind == kind && f.Seq == seq })
 }
 
-func TestWhatWasDoneToATrailIsFound(t *testing.T) {
+func TestVerifierDetectsTampering(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		change func(t *testing.T, f []audit.Frame) []audit.Frame
@@ -79,53 +83,53 @@ func TestWhatWasDoneToATrailIsFound(t *testing.T) {
 		proved uint64
 	}{
 		"a record changed": {func(t *testing.T, f []audit.Frame) []audit.Frame {
-			f[find(f, audit.RecordFrame, 13)].Body = []byte(`{"kind":"decision"}`)
+			f[findFrame(f, audit.RecordFrame, 13)].Body = []byte(`{"kind":"decision"}`)
 			return f
 		}, audit.FindingChanged, 10, 20, 20},
 		"two records exchanged": {func(t *testing.T, f []audit.Frame) []audit.Frame {
-			i, j := find(f, audit.RecordFrame, 11), find(f, audit.RecordFrame, 12)
+			i, j := findFrame(f, audit.RecordFrame, 11), findFrame(f, audit.RecordFrame, 12)
 			f[i].Body, f[j].Body = f[j].Body, f[i].Body
 			return f
 		}, audit.FindingChanged, 10, 20, 20},
 		"a record dropped": {func(t *testing.T, f []audit.Frame) []audit.Frame {
-			i := find(f, audit.RecordFrame, 13)
+			i := findFrame(f, audit.RecordFrame, 13)
 			return slices.Delete(f, i, i+1)
 		}, audit.FindingMissing, 13, 14, 20},
 		"a record dropped and the rest renumbered": {func(t *testing.T, f []audit.Frame) []audit.Frame {
-			i := find(f, audit.RecordFrame, 13)
+			i := findFrame(f, audit.RecordFrame, 13)
 			for j := i + 1; f[j].Kind == audit.RecordFrame; j++ {
 				f[j].Seq--
 			}
 			return slices.Delete(f, i, i+1)
 		}, audit.FindingMissing, 19, 20, 20},
 		"a record twice": {func(t *testing.T, f []audit.Frame) []audit.Frame {
-			i := find(f, audit.RecordFrame, 13)
+			i := findFrame(f, audit.RecordFrame, 13)
 			return slices.Insert(f, i, f[i])
 		}, audit.FindingChanged, 13, 14, 30},
 		"the end cut off, a later checkpoint kept": {func(t *testing.T, f []audit.Frame) []audit.Frame {
-			i := find(f, audit.RecordFrame, 25)
-			return append(slices.Clone(f[:i]), f[find(f, audit.CheckpointFrame, 30)])
+			i := findFrame(f, audit.RecordFrame, 25)
+			return append(slices.Clone(f[:i]), f[findFrame(f, audit.CheckpointFrame, 30)])
 		}, audit.FindingMissing, 25, 30, 20},
 		"a middle cut out": {func(t *testing.T, f []audit.Frame) []audit.Frame {
-			return slices.Delete(f, find(f, audit.RecordFrame, 5), find(f, audit.EdgeFrame, 20))
+			return slices.Delete(f, findFrame(f, audit.RecordFrame, 5), findFrame(f, audit.EdgeFrame, 20))
 		}, audit.FindingMissing, 5, 20, 10},
 		"a checkpoint by another key": {func(t *testing.T, f []audit.Frame) []audit.Frame {
-			tree, err := f[find(f, audit.EdgeFrame, 20)].Tree()
+			tree, err := f[findFrame(f, audit.EdgeFrame, 20)].Tree()
 			if err != nil {
 				t.Fatal(err)
 			}
-			f[find(f, audit.CheckpointFrame, 20)] = noteOf(t, run, tree, 2)
+			f[findFrame(f, audit.CheckpointFrame, 20)] = checkpointFrame(t, run, tree, 2)
 			return f
 		}, audit.FindingUnsigned, 10, 20, 30},
 		"an edge forged along with a record": {func(t *testing.T, f []audit.Frame) []audit.Frame {
-			f[find(f, audit.RecordFrame, 13)].Body = []byte(`{"kind":"decision"}`)
+			f[findFrame(f, audit.RecordFrame, 13)].Body = []byte(`{"kind":"decision"}`)
 			tree := audit.NewTree()
-			for _, fr := range f[:find(f, audit.EdgeFrame, 20)] {
+			for _, fr := range f[:findFrame(f, audit.EdgeFrame, 20)] {
 				if fr.Kind == audit.RecordFrame {
 					tree.Append(audit.LeafHash(fr.Body))
 				}
 			}
-			f[find(f, audit.EdgeFrame, 20)] = audit.EdgeOf(run, tree)
+			f[findFrame(f, audit.EdgeFrame, 20)] = audit.EdgeOf(run, tree)
 			return f
 		}, audit.FindingChanged, 20, 30, 10},
 		"two trees signed": {func(t *testing.T, f []audit.Frame) []audit.Frame {
@@ -133,27 +137,28 @@ func TestWhatWasDoneToATrailIsFound(t *testing.T) {
 			for i := range 30 {
 				tree.Append(audit.Hash{byte(i)})
 			}
-			return append(f, noteOf(t, run, tree, 1))
+			return append(f, checkpointFrame(t, run, tree, 1))
 		}, audit.FindingFork, 30, 30, 30},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
+
 			r := verify(tc.change(t, auditLog(t, run, 30, nil)))
 			if r.OK() {
-				t.Errorf("nothing was found: %+v", r.Runs)
+				t.Errorf("the tampered log verifies as OK, want a failure: %+v", r.Runs)
 			}
 			if r.Runs[0].Proved != tc.proved {
-				t.Errorf("%d records proved, want %d; %v", r.Runs[0].Proved, tc.proved, r.Findings())
+				t.Errorf("proved records = %d, want %d; findings: %v", r.Runs[0].Proved, tc.proved, r.Findings())
 			}
 			if !slices.ContainsFunc(r.Findings(),
 				func(f audit.Finding) bool { return f.Kind == tc.kind && f.From == tc.from && f.To == tc.to }) {
-				t.Errorf("want %s %d-%d, found %v", tc.kind, tc.from, tc.to, r.Findings())
+				t.Errorf("want a %s finding for records %d-%d, got %v", tc.kind, tc.from, tc.to, r.Findings())
 			}
 		})
 	}
 }
 
-func TestARunThatIsGoneIsFound(t *testing.T) {
+func TestVerifierDetectsMissingPreviousRun(t *testing.T) {
 	t.Parallel()
 	first := auditLog(t, run, 20, nil)
 	root := verify(first).Runs[0].Root
@@ -161,26 +166,28 @@ func TestARunThatIsGoneIsFound(t *testing.T) {
 		return auditLog(t, run+1, 10, map[string]string{"previous_run": run.String(), "previous_size": size,
 			"previous_root": root})
 	}
+
 	if r := verify(first, next("20")); !r.OK() {
-		t.Errorf("both runs: %v", r.Findings())
+		t.Errorf("verification of both intact runs failed: %v", r.Findings())
 	}
+
 	for name, r := range map[string]audit.Report{
 		"dropped":   verify(next("20")),
-		"shortened": verify(first[:find(first, audit.RecordFrame, 10)], next("20")),
+		"shortened": verify(first[:findFrame(first, audit.RecordFrame, 10)], next("20")),
 		"longer":    verify(first, next("21")),
 	} {
 		if !slices.ContainsFunc(r.Findings(), func(f audit.Finding) bool {
 			return f.Kind == audit.FindingNoRun &&
 				f.Run == (run+1).String()
 		}) {
-			t.Errorf("%s: %v", name, r.Findings())
+			t.Errorf("%s: findings = %v, want a FindingNoRun for the second run", name, r.Findings())
 		}
 	}
 }
 
-// Two processes wrote one run, of which the aggregator has what the other one wrote. This one repeats its own
-// records in its next run.
-func TestARunThatIsRepeatedIsNotMissing(t *testing.T) {
+// Two processes wrote the same run, and the aggregator stored the other process's records. This process
+// repeats its own records in its next run, so they must not be reported as missing.
+func TestVerifierAcceptsRecordsRepeatedInNextRun(t *testing.T) {
 	t.Parallel()
 	first := auditLog(t, run, 20, nil)
 	next := func(from int) []audit.Frame {
@@ -193,27 +200,30 @@ func TestARunThatIsRepeatedIsNotMissing(t *testing.T) {
 		}
 		var out []audit.Frame
 		for i, d := range detail {
-			rec := audit.Record{Kind: audit.KindDecision, Time: at(20), Detail: d}
+			rec := audit.Record{Kind: audit.KindDecision, Time: testTime(20), Detail: d}
 			if i == 0 {
 				rec.Kind = audit.KindRun
 			}
 			out = append(out, audit.Frame{Run: run + 1, Seq: uint64(i), Body: rec.AppendJSON(nil)})
 			tree.Append(audit.LeafHash(out[i].Body))
 		}
-		return append(out, noteOf(t, run+1, tree, 1))
+		return append(out, checkpointFrame(t, run+1, tree, 1))
 	}
+
 	if r := verify(first, next(17)); !r.OK() || r.Findings()[0].Kind != audit.FindingCopied {
-		t.Errorf("all that differs is repeated: %v", r.Findings())
+		t.Errorf("with all diverging records repeated: findings = %v, want an OK report that starts with FindingCopied",
+			r.Findings())
 	}
 	if r := verify(first, next(22)); r.OK() {
-		t.Errorf("records 20 and 21 are nowhere: %v", r.Findings())
+		t.Errorf("report is OK although records 20 and 21 are in neither run, want a failure; findings: %v", r.Findings())
 	}
 }
 
 func FuzzVerifier(f *testing.F) {
 	good := auditLog(f, run, 30, nil)
-	f.Add(stream(good))
-	f.Add(stream(good[:7]))
+	f.Add(encodeFrames(good))
+	f.Add(encodeFrames(good[:7]))
+
 	f.Fuzz(func(t *testing.T, data []byte) {
 		var got []audit.Frame
 		for at := 0; ; {
@@ -224,30 +234,34 @@ func FuzzVerifier(f *testing.F) {
 			at += n
 			got = append(got, fr)
 		}
+
 		r := verify(got)
 		for _, rr := range r.Runs {
 			if rr.Proved > rr.Records {
-				t.Errorf("%d records, %d proved", rr.Records, rr.Proved)
+				t.Errorf("run has %d records but %d proved, want no more proved than there are records", rr.Records, rr.Proved)
 			}
 		}
 	})
 }
 
-// A deletion is believed if the node signed the tree that the log goes on from. It explains what is missing
-// before it, also where another aggregator goes on.
-func TestDeletedRecordsAreNoAlarm(t *testing.T) {
+// The verifier accepts a deletion marker if the node signed the tree from which the log continues. The
+// marker explains all missing records before it, even if another aggregator's part of the log starts
+// elsewhere.
+func TestVerifierAcceptsSignedDeletions(t *testing.T) {
 	t.Parallel()
 	all := auditLog(t, run, 30, nil)
 	edge := func(size uint64) *audit.Tree {
-		tree, err := all[find(all, audit.EdgeFrame, size)].Tree()
+		tree, err := all[findFrame(all, audit.EdgeFrame, size)].Tree()
 		if err != nil {
 			t.Fatal(err)
 		}
 		return tree
 	}
-	rest := all[find(all, audit.RecordFrame, 20):]
-	marked := func(size uint64) audit.Frame { return audit.DeletedEdge(run, edge(size), at(21+100*24*3600)) }
-	signed := all[find(all, audit.CheckpointFrame, 20)]
+
+	rest := all[findFrame(all, audit.RecordFrame, 20):]
+	marked := func(size uint64) audit.Frame { return audit.DeletedEdge(run, edge(size), testTime(21+100*24*3600)) }
+	signed := all[findFrame(all, audit.CheckpointFrame, 20)]
+
 	for name, tc := range map[string]struct {
 		frames []audit.Frame
 		ok     bool
@@ -256,13 +270,13 @@ func TestDeletedRecordsAreNoAlarm(t *testing.T) {
 		"deleted at another aggregator": {append([]audit.Frame{audit.EdgeOf(run, edge(10)), marked(20), signed}, rest...), true},
 		"without a checkpoint":          {append([]audit.Frame{marked(20)}, rest...), false},
 		"with an edge alone":            {append([]audit.Frame{audit.EdgeOf(run, edge(20)), signed}, rest...), false},
-		"later records are missing":     {append([]audit.Frame{marked(10), all[find(all, audit.CheckpointFrame, 10)]}, rest...), false},
+		"later records are missing":     {append([]audit.Frame{marked(10), all[findFrame(all, audit.CheckpointFrame, 10)]}, rest...), false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			r := verify(tc.frames)
 			if r.OK() != tc.ok {
-				t.Errorf("OK is %t: %v", r.OK(), r.Findings())
+				t.Errorf("OK() = %t, want %t; findings: %v", r.OK(), tc.ok, r.Findings())
 			}
 			for _, f := range r.Findings() {
 				if tc.ok && (f.Kind != audit.FindingDeleted || !strings.Contains(f.Text, " deleted after 100 days;")) {

@@ -14,14 +14,15 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 )
 
-// Who may write a kind of record has to be decided when the kind is made: one without a row is believed of
-// nobody.
-func TestEveryKindHasItsRow(t *testing.T) {
+// Every new record kind needs an entry in WhoWrites that says which nodes may write it. A kind without an
+// entry is not accepted from any node.
+func TestWhoWritesCoversEveryRecordKind(t *testing.T) {
 	t.Parallel()
 	file, err := parser.ParseFile(token.NewFileSet(), "record.go", nil, parser.SkipObjectResolution)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	kinds := 0
 	ast.Inspect(file, func(n ast.Node) bool {
 		spec, ok := n.(*ast.ValueSpec)
@@ -31,6 +32,7 @@ func TestEveryKindHasItsRow(t *testing.T) {
 		if named, ok := spec.Type.(*ast.Ident); !ok || named.Name != "Kind" {
 			return true
 		}
+
 		for i, name := range spec.Names {
 			kind, err := strconv.Unquote(spec.Values[i].(*ast.BasicLit).Value)
 			if err != nil {
@@ -38,16 +40,17 @@ func TestEveryKindHasItsRow(t *testing.T) {
 			}
 			kinds++
 			if _, known := audit.WhoWrites(audit.Kind(kind)); !known {
-				t.Errorf("%s: WhoWrites has no row for it", name.Name)
+				t.Errorf("WhoWrites has no entry for the record kind %s", name.Name)
 			}
 		}
 		return true
 	})
+
 	if kinds < 12 {
-		t.Errorf("only %d kinds found in record.go", kinds)
+		t.Errorf("found %d kinds in record.go, want at least 12", kinds)
 	}
 	if by, known := audit.WhoWrites("new"); known || by != audit.Nobody {
-		t.Errorf("a kind without a row may be written by %s", by)
+		t.Errorf("WhoWrites for an unknown kind = %s, want Nobody and known = false", by)
 	}
 }
 
@@ -57,13 +60,13 @@ var (
 	aggregator = &audit.Writer{Node: "n1", Region: "eu", ProvisioningKey: "k1"}
 )
 
-func TestANodeWritesAboutItselfAlone(t *testing.T) {
+func TestWriterFlagsImplausibleRecordsAsForged(t *testing.T) {
 	t.Parallel()
 	by := func(subject string) audit.Actor { return audit.Actor{Subject: subject, ProvisioningKey: "k1"} }
 	for name, tc := range map[string]struct {
 		writer *audit.Writer
 		record audit.Record
-		doubt  string // empty: it is believed
+		doubt  string // expected part of the result of Implausible; empty if the record is plausible
 	}{
 		"a decision": {proxy,
 			audit.Record{Kind: audit.KindDecision, Node: "n1", Region: "eu", Actor: by("okta/1")}, ""},
@@ -98,29 +101,32 @@ func TestANodeWritesAboutItselfAlone(t *testing.T) {
 	} {
 		doubt := tc.writer.Implausible(&tc.record)
 		if (doubt == "") != (tc.doubt == "") || !strings.Contains(doubt, tc.doubt) {
-			t.Errorf("%s: doubt %q, want %q", name, doubt, tc.doubt)
+			t.Errorf("%s: Implausible = %q, want %q", name, doubt, tc.doubt)
 		}
+
 		read := tc.writer.Read(tc.record)
 		if read.Node != "n1" || read.Region != "eu" {
-			t.Errorf("%s: read as of %s in %s", name, read.Node, read.Region)
+			t.Errorf("%s: Read attributes the record to node %s in region %s, want n1 in eu", name, read.Node, read.Region)
 		}
 		if tc.doubt == "" && read.Kind != tc.record.Kind || tc.doubt != "" &&
 			(read.Kind != audit.KindForged || read.Detail["claims"] != string(tc.record.Kind)) {
-			t.Errorf("%s: read as %s %v", name, read.Kind, read.Detail)
+			t.Errorf("%s: Read returned kind %s with detail %v, want the original kind if plausible, or else forged with the original kind in claims",
+				name, read.Kind, read.Detail)
 		}
 	}
 }
 
-// dated is a run that began at start, of stretches: each has the times of its records, and then that of its
-// checkpoint.
-func dated(
+// verifyTimedRun verifies a run that began at start. Each element of stretches lists the times of some
+// records, followed by the time of the checkpoint that covers them.
+func verifyTimedRun(
 	t *testing.T, start time.Time, records func(at time.Time) audit.Record, stretches ...[]time.Time,
 ) audit.Report {
 	t.Helper()
 	v := audit.Verifier{
-		NodeKey: func(string) (ed25519.PublicKey, error) { return public(1), nil },
+		NodeKey: func(string) (ed25519.PublicKey, error) { return testPublicKey(1), nil },
 		Writer:  func(string) *audit.Writer { return proxy },
 	}
+
 	run, tree := audit.Run(uint64(start.UnixMilli())<<16|1), audit.NewTree()
 	for _, times := range stretches {
 		last := len(times) - 1
@@ -130,14 +136,16 @@ func dated(
 			v.Add("n1", audit.Frame{Run: run, Seq: tree.Size(), Body: body})
 			tree.Append(audit.LeafHash(body))
 		}
+
 		c := audit.Checkpoint{Mesh: "m", Node: "n1", Run: run, Size: tree.Size(), Root: tree.Root(),
 			Time: times[last]}
-		v.Add("n1", audit.Frame{Kind: audit.CheckpointFrame, Run: run, Seq: c.Size, Body: checkpoint(t, c, 1)})
+		v.Add("n1", audit.Frame{Kind: audit.CheckpointFrame, Run: run, Seq: c.Size, Body: signCheckpoint(t, c, 1)})
 	}
+
 	return v.Report()
 }
 
-func TestTimesFitTheCheckpoints(t *testing.T) {
+func TestVerifierChecksRecordTimesAgainstCheckpoints(t *testing.T) {
 	t.Parallel()
 	now := time.Date(2026, 12, 1, 12, 0, 0, 0, time.UTC)
 	s := func(n int) time.Time { return now.Add(time.Duration(n) * time.Second) }
@@ -148,6 +156,7 @@ func TestTimesFitTheCheckpoints(t *testing.T) {
 	gap := func(at time.Time) audit.Record {
 		return audit.Record{Kind: audit.KindGap, Time: at, Gap: &audit.Span{Count: 1}}
 	}
+
 	for name, tc := range map[string]struct {
 		start     time.Time
 		records   func(time.Time) audit.Record
@@ -184,16 +193,17 @@ func TestTimesFitTheCheckpoints(t *testing.T) {
 		"the whole run in the year 9999": {year9999, decision, [][]time.Time{{year9999, s(1)}},
 			[]audit.FindingKind{audit.FindingClock}},
 	} {
-		r := dated(t, tc.start, tc.records, tc.stretches...)
+		r := verifyTimedRun(t, tc.start, tc.records, tc.stretches...)
 		var found []audit.FindingKind
 		for _, f := range r.Findings() {
 			found = append(found, f.Kind)
 		}
+
 		if !slices.Equal(found, tc.want) {
-			t.Errorf("%s: found %v, want %v", name, r.Findings(), tc.want)
+			t.Errorf("%s: findings = %v, want the kinds %v", name, r.Findings(), tc.want)
 		}
 		if r.OK() == slices.Contains(tc.want, audit.FindingForged) {
-			t.Errorf("%s: OK is %v", name, r.OK())
+			t.Errorf("%s: OK() = %v, want false if and only if a record is forged", name, r.OK())
 		}
 	}
 }

@@ -20,6 +20,7 @@ func ExampleVerifier_Middleware() {
 	if err != nil {
 		log.Fatal(err)
 	}
+
 	mux := http.NewServeMux()
 	mux.HandleFunc("/healthz", func(http.ResponseWriter, *http.Request) {})
 	mux.Handle("/", verifier.Middleware(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -38,7 +39,7 @@ func ExampleVerifier_Middleware() {
 	// /pages 401
 }
 
-// This example needs a mesh, such as that of `iapmesh dev`.
+// This example needs a running mesh, such as the one that `iapmesh dev` starts.
 func ExampleDial() {
 	mesh, err := client.Dial("default")
 	if err != nil {
@@ -55,7 +56,7 @@ func ExampleDial() {
 	}
 }
 
-// This example needs a mesh, such as that of `iapmesh dev`.
+// This example needs a running mesh, such as the one that `iapmesh dev` starts.
 func ExampleClient_Conn() {
 	mesh, err := client.Dial("default")
 	if err != nil {

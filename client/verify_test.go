@@ -29,20 +29,22 @@ const (
 	group  = "echo.localhost"
 )
 
-// mint is a mesh's key set and what it signs. It is the transport of its verifiers, so that they run in a
-// bubble. Any host has the same keys.
-type mint struct {
+// fakeKeyServer serves a mesh's key set. It is the HTTP transport of its verifiers, so that they can run in
+// a synctest bubble. Every host serves the same keys.
+type fakeKeyServer struct {
 	t       testing.TB
-	mu      sync.Mutex // guards all below
+	mu      sync.Mutex // guards the fields below
 	keys    []jose.JSONWebKey
 	fetches int
 	maxAge  int
-	broken  map[string]string // by host: down, hangs or redirects
+	broken  map[string]string // failure mode by host: "down", "hangs" or "redirects"
 }
 
-func newMint(t testing.TB) *mint { return &mint{t: t, maxAge: 60, broken: map[string]string{}} }
+func newFakeKeyServer(t testing.TB) *fakeKeyServer {
+	return &fakeKeyServer{t: t, maxAge: 60, broken: map[string]string{}}
+}
 
-func (m *mint) RoundTrip(r *http.Request) (*http.Response, error) {
+func (m *fakeKeyServer) RoundTrip(r *http.Request) (*http.Response, error) {
 	w := httptest.NewRecorder()
 	var state string
 	m.change(func() {
@@ -57,6 +59,7 @@ func (m *mint) RoundTrip(r *http.Request) (*http.Response, error) {
 			_ = json.NewEncoder(w).Encode(jose.JSONWebKeySet{Keys: append([]jose.JSONWebKey{}, m.keys...)})
 		}
 	})
+
 	if state == "hangs" {
 		<-r.Context().Done()
 		return nil, r.Context().Err()
@@ -64,13 +67,13 @@ func (m *mint) RoundTrip(r *http.Request) (*http.Response, error) {
 	return w.Result(), nil
 }
 
-func (m *mint) change(f func()) {
+func (m *fakeKeyServer) change(f func()) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	f()
 }
 
-func (m *mint) fetched() int {
+func (m *fakeKeyServer) fetched() int {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.fetches
@@ -84,7 +87,7 @@ func newKey(t testing.TB) *ecdsa.PrivateKey {
 	return key
 }
 
-func (m *mint) announce(kid string) *ecdsa.PrivateKey {
+func (m *fakeKeyServer) publishKey(kid string) *ecdsa.PrivateKey {
 	key := newKey(m.t)
 	m.change(func() {
 		m.keys = append(m.keys, jose.JSONWebKey{Key: key.Public(), KeyID: kid, Algorithm: "ES256", Use: "sig"})
@@ -92,7 +95,7 @@ func (m *mint) announce(kid string) *ecdsa.PrivateKey {
 	return key
 }
 
-func (m *mint) verifier(urls ...string) *client.Verifier {
+func (m *fakeKeyServer) verifier(urls ...string) *client.Verifier {
 	v, err := client.NewVerifier(client.VerifierConfig{Issuer: issuer, Audience: group, JWKSURLs: urls,
 		HTTPClient: &http.Client{Transport: m}, Logger: slog.New(slog.DiscardHandler)})
 	if err != nil {
@@ -101,15 +104,16 @@ func (m *mint) verifier(urls ...string) *client.Verifier {
 	return v
 }
 
-// answers checks the status for a new assertion of that key.
-func (m *mint) answers(v *client.Verifier, key *ecdsa.PrivateKey, kid string, want int, what string) {
+// checkStatus signs a new assertion with the given key, and checks the HTTP status that the verifier
+// responds with.
+func (m *fakeKeyServer) checkStatus(v *client.Verifier, key *ecdsa.PrivateKey, kid string, want int, what string) {
 	m.t.Helper()
 	tk := goodToken(key, time.Now())
 	tk.kid = kid
 	if got, _ := serve(v, tk.sign(m.t)); got != want {
 		m.t.Errorf("%s: status %d, want %d", what, got, want)
 	}
-	synctest.Wait() // for the other addresses
+	synctest.Wait() // lets the fetches from the other URLs finish
 }
 
 type token struct {
@@ -134,6 +138,7 @@ func (tk token) sign(t testing.TB) string {
 	if tk.kid != "" {
 		options = options.WithHeader("kid", tk.kid)
 	}
+
 	signer, err := jose.NewSigner(jose.SigningKey{Algorithm: tk.alg, Key: tk.key}, options)
 	if err != nil {
 		t.Fatal(err)
@@ -153,7 +158,8 @@ func request(assertions ...string) *http.Request {
 	return r
 }
 
-// serve returns the status, and the identity that the handler behind the middleware got; nil if it did not run.
+// serve sends a request through the middleware. It returns the status and the identity that the wrapped
+// handler saw, or nil if the handler did not run.
 func serve(v *client.Verifier, assertions ...string) (status int, seen *client.Identity) {
 	w := httptest.NewRecorder()
 	v.Middleware(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
@@ -166,8 +172,8 @@ func serve(v *client.Verifier, assertions ...string) (status int, seen *client.I
 func TestVerifierAcceptsOnlyValidAssertions(t *testing.T) {
 	t.Parallel()
 	now := time.Now()
-	m := newMint(t)
-	key := m.announce("k1")
+	m := newFakeKeyServer(t)
+	key := m.publishKey("k1")
 	rsaKey, err := rsa.GenerateKey(rand.Reader, 2048)
 	if err != nil {
 		t.Fatal(err)
@@ -189,11 +195,12 @@ func TestVerifierAcceptsOnlyValidAssertions(t *testing.T) {
 		Groups: []string{"dev/engineering"}, GroupsIncomplete: true, Claims: claims, ACR: "phr", Username: "ana",
 		Device: &client.Device{Authority: "laptops", ID: "C02XK1", Serial: "1f"}}
 	if _, got := serve(v, tk.sign(t)); !cmp.Equal(got, want) {
-		t.Fatal(cmp.Diff(want, got))
+		t.Fatalf("identity differs (-want +got):\n%s", cmp.Diff(want, got))
 	}
 	if _, ok := client.IdentityFrom(t.Context()); ok {
-		t.Error("an identity without the middleware")
+		t.Error("IdentityFrom returned an identity for a context that did not pass the middleware, want none")
 	}
+
 	claim := func(name string, value any) string {
 		tk := goodToken(key, now)
 		if tk.claims[name] = value; value == nil {
@@ -209,6 +216,7 @@ func TestVerifierAcceptsOnlyValidAssertions(t *testing.T) {
 	parts := strings.Split(goodToken(key, now).sign(t), ".")
 	tampered := []byte(parts[1])
 	tampered[20] ^= 1
+
 	for _, test := range []struct {
 		name       string
 		assertions []string
@@ -243,12 +251,13 @@ func TestVerifierAcceptsOnlyValidAssertions(t *testing.T) {
 	} {
 		who, err := v.Verify(request(test.assertions...))
 		if err == nil || who.Subject != "" || !strings.Contains(err.Error(), test.reason) {
-			t.Errorf("%s: %+v, %v, want an error with %q", test.name, who, err, test.reason)
+			t.Errorf("%s: Verify = %+v, %v; want an error with %q", test.name, who, err, test.reason)
 		}
 		if status, seen := serve(v, test.assertions...); status != http.StatusUnauthorized || seen != nil {
-			t.Errorf("%s: status %d, and the handler got %+v", test.name, status, seen)
+			t.Errorf("%s: status = %d and the handler saw %+v, want 401 without calling the handler", test.name, status, seen)
 		}
 	}
+
 	for name, assertion := range map[string]string{
 		"audience among others": claim("aud", []string{"a", group}),
 		"within the leeway":     claim("exp", now.Add(-time.Second).Unix()),
@@ -256,7 +265,7 @@ func TestVerifierAcceptsOnlyValidAssertions(t *testing.T) {
 		"many groups":           claim("groups", slices.Repeat([]string{"dev/engineering"}, 2000)),
 	} {
 		if _, err := v.Verify(request(assertion)); err != nil {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: Verify rejected a valid assertion: %v", name, err)
 		}
 	}
 }
@@ -270,76 +279,82 @@ func TestNewVerifierRefusesWeakConfig(t *testing.T) {
 		"plain HTTP":  {Issuer: issuer, Audience: group, JWKSURLs: []string{"https://eu", "http://us"}},
 	} {
 		if _, err := client.NewVerifier(c); err == nil {
-			t.Errorf("%s: accepted", name)
+			t.Errorf("%s: NewVerifier accepted the configuration, want an error", name)
 		}
 	}
 }
 
-// The tests in a bubble are not parallel, since they sign tokens: see CONTRIBUTING.md.
+// The tests below use synctest and are not parallel, because they sign tokens. See CONTRIBUTING.md.
 
-func TestKeyRotationAndRevocation(t *testing.T) {
+func TestVerifierFollowsKeyRotationAndRevocation(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		m := newMint(t)
-		first := m.announce("k1")
+		m := newFakeKeyServer(t)
+		first := m.publishKey("k1")
 		v := m.verifier("https://eu", "https://us")
-		m.answers(v, first, "k1", 200, "first key")
-		m.answers(v, first, "k1", 200, "cached key")
-		second := m.announce("k2")
-		m.answers(v, second, "k2", 401, "new key within a second of a fetch")
+
+		m.checkStatus(v, first, "k1", 200, "first key")
+		m.checkStatus(v, first, "k1", 200, "cached key")
+
+		second := m.publishKey("k2")
+		m.checkStatus(v, second, "k2", 401, "new key within a second of a fetch")
 		if n := m.fetched(); n != 2 {
-			t.Errorf("%d fetches from two addresses: anybody can make the application call the mesh", n)
+			t.Errorf("key set fetches = %d, want 2, one per URL: unknown key IDs must not let anyone trigger more fetches", n)
 		}
+
 		time.Sleep(time.Second)
-		m.answers(v, second, "k2", 200, "new key")
+		m.checkStatus(v, second, "k2", 200, "new key")
 
 		m.change(func() { m.keys, m.broken["us"], m.maxAge = m.keys[1:], "down", 5 })
 		time.Sleep(time.Minute)
-		m.answers(v, first, "k1", 401, "revoked key that an address which is down once had")
-		m.answers(v, second, "k2", 200, "remaining key")
+		m.checkStatus(v, first, "k1", 401, "revoked key that an address which is down once had")
+		m.checkStatus(v, second, "k2", 200, "remaining key")
+
 		m.change(func() { m.keys = nil })
 		time.Sleep(5 * time.Second)
-		m.answers(v, second, "k2", 401, "last key revoked, after jwks_max_age")
+		m.checkStatus(v, second, "k2", 401, "last key revoked, after jwks_max_age")
 	})
 }
 
 func TestVerifierWithUnreachableKeys(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		m := newMint(t)
-		key := m.announce("k1")
+		m := newFakeKeyServer(t)
+		key := m.publishKey("k1")
 		m.broken["us"], m.broken["moved"] = "hangs", "redirects"
-		m.answers(m.verifier("https://us"), key, "k1", 503, "no answer")
-		m.answers(m.verifier("https://moved"), key, "k1", 503, "redirect")
+		m.checkStatus(m.verifier("https://us"), key, "k1", 503, "no answer")
+		m.checkStatus(m.verifier("https://moved"), key, "k1", 503, "redirect")
 
 		v := m.verifier("https://us", "https://eu")
 		within := func(limit time.Duration, what string) {
 			t.Helper()
 			started := time.Now()
-			if m.answers(v, key, "k1", 200, what); time.Since(started) > limit {
-				t.Errorf("%s: took %s", what, time.Since(started))
+			if m.checkStatus(v, key, "k1", 200, what); time.Since(started) > limit {
+				t.Errorf("%s: verification took %s, want at most %s", what, time.Since(started), limit)
 			}
 			time.Sleep(2 * time.Minute)
 		}
+
 		within(0, "one address hangs")
 		within(0, "one address hangs, and the keys are old")
 		m.change(func() { m.broken["eu"] = "hangs" })
 		within(time.Second, "all addresses hang")
 		time.Sleep(time.Hour)
-		m.answers(v, key, "k1", 503, "keys older than an hour")
+		m.checkStatus(v, key, "k1", 503, "keys older than an hour")
 	})
 }
 
 func TestOtherRequestsDoNotDelayUnknownKeyFetch(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		m := newMint(t)
+		m := newFakeKeyServer(t)
 		m.broken["us"] = "hangs"
 		v, tk := m.verifier("https://us", "https://eu"), goodToken(newKey(t), time.Now())
 		assertion := tk.sign(t)
+
 		var requests sync.WaitGroup
 		for range 10 {
 			requests.Go(func() {
 				started := time.Now()
 				if got, _ := serve(v, assertion); got != 401 || time.Since(started) > 10*time.Second {
-					t.Errorf("status %d after %s", got, time.Since(started))
+					t.Errorf("got status %d after %s, want 401 within 10s", got, time.Since(started))
 				}
 			})
 			time.Sleep(3 * time.Second)
@@ -349,8 +364,8 @@ func TestOtherRequestsDoNotDelayUnknownKeyFetch(t *testing.T) {
 }
 
 func FuzzAssertion(f *testing.F) {
-	m := newMint(f)
-	tk := goodToken(m.announce("k1"), time.Now())
+	m := newFakeKeyServer(f)
+	tk := goodToken(m.publishKey("k1"), time.Now())
 	tk.claims["exp"] = time.Now().Add(24 * time.Hour).Unix()
 	good, v := tk.sign(f), m.verifier("https://eu")
 	payload := strings.Split(good, ".")[1]
@@ -358,14 +373,15 @@ func FuzzAssertion(f *testing.F) {
 		`{"payload":"e30"}`} {
 		f.Add(seed)
 	}
+
 	want, err := v.Verify(request(good))
 	if err != nil {
 		f.Fatal(err)
 	}
 	f.Fuzz(func(t *testing.T, assertion string) {
-		// ECDSA signatures can be varied without the key; what they sign cannot.
+		// An ECDSA signature can be varied without the key, but the signed claims cannot.
 		if who, err := v.Verify(request(assertion)); err == nil && !cmp.Equal(who, want) {
-			t.Errorf("verified %q: %+v", assertion, who)
+			t.Errorf("Verify accepted %q with the identity %+v, want only the identity that was signed", assertion, who)
 		}
 	})
 }
@@ -380,25 +396,27 @@ func FuzzParseKeys(f *testing.F) {
 	if err != nil {
 		f.Fatal(err)
 	}
+
 	for _, seed := range [][]byte{good, private, nil, []byte(`{}`), []byte(`{"keys":[{}]}`),
 		[]byte(`{"keys":[null,1,{"kty":"EC","crv":"P-256","x":"AA","y":"AA","kid":"a"}]}`)} {
 		f.Add(seed)
 	}
+
 	f.Fuzz(func(t *testing.T, data []byte) {
 		keys, err := client.ParseKeys(data)
 		if err != nil && keys != nil {
-			t.Error("keys and an error")
+			t.Error("ParseKeys returned both keys and an error, want only one of them")
 		}
 		for kid, key := range keys {
-			if _, err := key.ECDH(); kid == "" || err != nil { // ECDH refuses a point off its curve
-				t.Errorf("key %q: %v", kid, err)
+			if _, err := key.ECDH(); kid == "" || err != nil { // ECDH rejects a point that is not on the curve
+				t.Errorf("ParseKeys returned key %q, want a non-empty ID and a valid point; error: %v", kid, err)
 			}
 		}
 	})
 }
 
-// publicBytes is the uncompressed point (SEC 1): what an application that mixes up algorithms would take for
-// an HMAC key.
+// publicBytes returns the public key as an uncompressed point (SEC 1). An application with an algorithm
+// confusion bug would use these bytes as an HMAC key.
 func publicBytes(t *testing.T, key *ecdsa.PrivateKey) []byte {
 	t.Helper()
 	b, err := key.PublicKey.Bytes()

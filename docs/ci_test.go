@@ -9,11 +9,11 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-func TestCIRecipesOpenNoApplication(t *testing.T) {
+func TestCIGuideServicesGetOnlyAdminTokens(t *testing.T) {
 	t.Parallel()
 	examples := regexp.MustCompile("(?s)```yaml\n(kind: Service.*?)```").FindAllSubmatch(must.Get(os.ReadFile("ci.md")), -1)
 	if len(examples) == 0 {
-		t.Fatal("the guide has no Service")
+		t.Fatal("ci.md has no Service example, want at least one")
 	}
 
 	for _, example := range examples {

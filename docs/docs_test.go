@@ -1,4 +1,5 @@
-// Package docs_test holds the guides against the code: examples parse, tables are complete.
+// Package docs_test checks the documentation against the code: examples must parse and reference tables
+// must be complete.
 package docs_test
 
 import (
@@ -40,13 +41,15 @@ func TestExamplesParse(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	// Pages assume the first document of these two examples, and may add fields to the Settings.
+
+	// Every page may rely on the first document of these two examples, and may add fields to the Settings.
 	_, settings, _ := strings.Cut(page(t, "install.md"), "```yaml\n# mesh.yaml\n")
 	_, example, _ := strings.Cut(page(t, "configuration.md"), "\n## mesh.yaml\n")
 	provider := yamlBlock.FindStringSubmatch(example)[1]
 	assumed := []string{strings.Split(settings, "---\n")[0], strings.Split(provider, "---\n")[0]}
 	const someNode = "name: a\nregion: b\nroles: [proxy, control, aggregator]\n" +
 		"listen: {mesh: '10.0.0.1:7443', proxy: '10.0.0.1:443'}\n"
+
 	found := 0
 	for _, name := range append(append(pages, providers...), "../README.md") {
 		var docs []resource.Document
@@ -57,22 +60,25 @@ func TestExamplesParse(t *testing.T) {
 				"# in Settings\n", assumed[0]).Replace(m[1])
 			docs = append(docs, parseExample(t, at, text)...)
 		}
+
 		for _, d := range parseExample(t, "what pages assume", strings.Join(assumed, "---\n")) {
 			same := func(own resource.Document) bool { return own.Ref() == d.Ref() }
 			if !slices.ContainsFunc(docs, same) {
 				docs = append(docs, d)
 			}
 		}
-		if _, err := resource.Compile(docs, nil); err != nil { // a page's resources stand together
-			t.Errorf("%s: %v", name, err)
+		if _, err := resource.Compile(docs, nil); err != nil { // The examples on one page must compile together.
+			t.Errorf("%s: the examples do not compile together: %v", name, err)
 		}
 	}
+
 	if found < 6 {
-		t.Errorf("only %d examples were found: does the pattern still fit?", found)
+		t.Errorf("found %d YAML examples, want at least 6; check that yamlBlock still matches the pages", found)
 	}
 }
 
-// parseExample checks a file of the kind that its first line names, and returns its resources, if any.
+// parseExample validates an example as the file type named in its first line, and returns its resources, if
+// any.
 func parseExample(t *testing.T, at, text string) (docs []resource.Document) {
 	t.Helper()
 	var err error
@@ -88,7 +94,7 @@ func parseExample(t *testing.T, at, text string) (docs []resource.Document) {
 		docs, err = resource.Parse(at, []byte(text))
 	}
 	if err != nil {
-		t.Errorf("%s: %v", at, err)
+		t.Errorf("%s is invalid: %v", at, err)
 	}
 	return docs
 }
@@ -113,6 +119,7 @@ func TestEveryFieldOfNodeYAMLIsExplained(t *testing.T) {
 			t.Errorf("configuration.md, node.yaml: no row for %s", field)
 		}
 	}
+
 	rows = firstCells(section(t, page(t, "configuration.md"), "### Credentials"))
 	for f := range reflect.TypeFor[node.Credential]().Fields() {
 		if key, _, _ := strings.Cut(f.Tag.Get("yaml"), ","); key != "" && key != "-" && !rows[key] {
@@ -133,8 +140,9 @@ func TestEveryFieldOfEachKindIsExplained(t *testing.T) {
 		"DeviceAuthority": reflect.TypeFor[resource.DeviceAuthority](),
 	}
 	if got := slices.Sorted(maps.Keys(specs)); !slices.Equal(got, resource.Kinds()) {
-		t.Fatalf("this test knows the kinds %v, the mesh %v", got, resource.Kinds())
+		t.Fatalf("this test covers the kinds %v, want all kinds of the mesh: %v", got, resource.Kinds())
 	}
+
 	for kind, spec := range specs {
 		rows := firstCells(section(t, text, "### "+kind))
 		for _, field := range yamlPaths(spec, "") {
@@ -145,7 +153,7 @@ func TestEveryFieldOfEachKindIsExplained(t *testing.T) {
 	}
 }
 
-func TestEveryKeyOfAnItemIsExplained(t *testing.T) {
+func TestEveryAccessRuleKeyIsDocumented(t *testing.T) {
 	t.Parallel()
 	var item policy.Item
 	fill(reflect.ValueOf(&item).Elem())
@@ -153,31 +161,35 @@ func TestEveryKeyOfAnItemIsExplained(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	var keys map[string]any
 	if err := json.Unmarshal(body, &keys); err != nil {
 		t.Fatal(err)
 	}
+
 	text := section(t, page(t, "configuration.md"), "#### Access rules: allow and deny")
 	names := slices.Collect(maps.Keys(keys))
 	if len(keys) < 13 {
-		t.Fatalf("an item with all its keys has only %v", names)
+		t.Fatalf("a fully populated policy.Item has the keys %v, want at least 13", names)
 	}
+
 	for _, key := range names {
 		if !strings.Contains(text, "`"+key+"`") {
-			t.Errorf("configuration.md, items: %s is not explained", key)
+			t.Errorf("configuration.md, access rules: the key %s is not documented", key)
 		}
 	}
 }
 
-var fence = regexp.MustCompile("(?ms)^ *```.*?^ *```$") // a comment in an example begins like a heading
+var fence = regexp.MustCompile("(?ms)^ *```.*?^ *```$") // matches code blocks, whose comments would otherwise look like headings
 
-// section is a page from a heading to the next of its rank or above.
+// section returns the text from a heading up to the next heading of the same or a higher level.
 func section(t *testing.T, text, heading string) string {
 	t.Helper()
 	_, rest, ok := strings.Cut(fence.ReplaceAllString(text, ""), "\n"+heading+"\n")
 	if !ok {
-		t.Fatalf("no heading %q", heading)
+		t.Fatalf("the page has no heading %q", heading)
 	}
+
 	rank := strings.Count(strings.Fields(heading)[0], "#")
 	end := regexp.MustCompile(fmt.Sprintf(`(?m)^#{1,%d} `, rank)).FindStringIndex(rest)
 	if end == nil {
@@ -188,7 +200,7 @@ func section(t *testing.T, text, heading string) string {
 
 var code = regexp.MustCompile("`([^`]+)`")
 
-// firstCells are the words in code that begin the rows of a section's tables.
+// firstCells returns the code spans in the first column of the Markdown tables in text.
 func firstCells(text string) map[string]bool {
 	out := map[string]bool{}
 	for line := range strings.Lines(text) {
@@ -201,16 +213,17 @@ func firstCells(text string) map[string]bool {
 	return out
 }
 
-// yamlPaths are the leaves that YAML can set in a struct: "listen.mesh", "upstreams[].url", and the lists on
-// the way.
+// yamlPaths returns the paths of the fields that YAML can set in a struct, such as "listen.mesh" and
+// "upstreams[].url", including the lists that contain them.
 func yamlPaths(t reflect.Type, at string) []string {
 	switch {
 	case t.Kind() == reflect.Slice && t.Elem().Kind() == reflect.Struct &&
 		t.Elem() != reflect.TypeFor[policy.Item]():
 		return append([]string{at}, yamlPaths(t.Elem(), at+"[]")...)
-	case t.Kind() != reflect.Struct, t == reflect.TypeFor[node.Credential](): // its keys have one table
+	case t.Kind() != reflect.Struct, t == reflect.TypeFor[node.Credential](): // Credential's keys have their own table.
 		return []string{at}
 	}
+
 	var out []string
 	for f := range t.Fields() {
 		name, _, _ := strings.Cut(f.Tag.Get("yaml"), ",")
@@ -221,7 +234,7 @@ func yamlPaths(t reflect.Type, at string) []string {
 	return out
 }
 
-// fill sets every field of a struct to something.
+// fill sets every field of a struct to a non-zero value.
 func fill(v reflect.Value) {
 	switch {
 	case v.Type() == reflect.TypeFor[time.Time]():

@@ -17,7 +17,7 @@ import (
 // In limits.md, each figure names its constant: 64 KiB <!-- policy.maxText -->.
 var statedLimit = regexp.MustCompile(`(\d[\d,]*)(?: (\w+))? <!-- ([\w/-]+)\.(\w+) -->`)
 
-func TestLimitsAreThoseOfTheCode(t *testing.T) {
+func TestDocumentedLimitsMatchConstants(t *testing.T) {
 	t.Parallel()
 	units := map[string]int64{"": 1, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30, "ms": int64(time.Millisecond),
 		"s": int64(time.Second), "minutes": int64(time.Minute), "hour": int64(time.Hour), "hours": int64(time.Hour),
@@ -26,10 +26,11 @@ func TestLimitsAreThoseOfTheCode(t *testing.T) {
 	for _, m := range statedLimit.FindAllStringSubmatch(text, -1) {
 		n, _ := strconv.ParseInt(strings.ReplaceAll(m[1], ",", ""), 10, 64)
 		if code := all.value(t, m[3], ast.NewIdent(m[4])); code.String() != strconv.FormatInt(n*units[m[2]], 10) {
-			t.Errorf("limits.md says %q, and the constant is %s", m[0], code)
+			t.Errorf("limits.md says %q, but the constant is %s", m[0], code)
 		}
 		stated[m[3]+"."+m[4]] = true
 	}
+
 	for line := range strings.Lines(text) {
 		cells := strings.Split(line, " | ")
 		if len(cells) > 2 {
@@ -42,16 +43,16 @@ func TestLimitsAreThoseOfTheCode(t *testing.T) {
 		}
 	}
 
-	// Administrators meet these limits during an outage or a large rollout.
+	// Administrators run into these limits during an outage or a large rollout, so the page must list them.
 	for _, name := range []string{"node/denial.maxPerAdmin", "cluster/enroll.perSource", "cluster/enroll.perKey"} {
 		if !stated[name] {
 			t.Errorf("limits.md lacks %s", name)
 		}
 	}
 
-	// The packages below limit what administrators write. These limits of theirs are internal,
-	// or are stated by the field's reference or its validation error.
-	unmet := []string{"policy.maxProblems", "policy.maxNames", "policy.maxNearest", "policy.maxPath",
+	// The packages checked below limit what administrators can write. The following limits are exempt because
+	// they are internal, or are stated in the field's reference or in its validation error.
+	exempt := []string{"policy.maxProblems", "policy.maxNames", "policy.maxNearest", "policy.maxPath",
 		"node/resource.maxIconText", "policy.maxIDInName", "policy.maxRemedy", "policy.maxAllCases",
 		"node/resource.maxRequesterCombinations",
 		"node/control/secrets.maxNamedGone", "node/resource.MaxRedirectURI", "node/resource.MaxTokenLife",
@@ -65,14 +66,14 @@ func TestLimitsAreThoseOfTheCode(t *testing.T) {
 	for _, dir := range []string{"policy", "node/resource", "node/control/secrets"} {
 		for name := range all.of(t, dir) {
 			if full := dir + "." + name; strings.EqualFold(name[:min(3, len(name))], "max") && !stated[full] &&
-				!slices.Contains(unmet, full) {
+				!slices.Contains(exempt, full) {
 				t.Errorf("limits.md lacks %s", full)
 			}
 		}
 	}
 }
 
-// sourceConstants has the expressions of constants, exported or not, by directory and name.
+// sourceConstants caches the expressions of all constants, exported or not, by directory and name.
 type sourceConstants map[string]map[string]ast.Expr
 
 func (s sourceConstants) of(t *testing.T, dir string) map[string]ast.Expr {
@@ -80,6 +81,7 @@ func (s sourceConstants) of(t *testing.T, dir string) map[string]ast.Expr {
 	if s[dir] != nil {
 		return s[dir]
 	}
+
 	s[dir] = map[string]ast.Expr{}
 	files, _ := filepath.Glob(filepath.Join("..", dir, "*.go")) // the pattern is valid
 	for _, name := range slices.DeleteFunc(files, func(f string) bool { return strings.HasSuffix(f, "_test.go") }) {
@@ -100,7 +102,7 @@ func (s sourceConstants) of(t *testing.T, dir string) map[string]ast.Expr {
 	return s[dir]
 }
 
-// value is unknown for a constant that does not exist.
+// value evaluates a constant expression. It returns an unknown value for a constant that does not exist.
 func (s sourceConstants) value(t *testing.T, dir string, e ast.Expr) constant.Value {
 	t.Helper()
 	switch e := e.(type) {

@@ -12,8 +12,8 @@ import (
 	"testing/fstest"
 )
 
-// isForeign says whether a folder is hidden, installed or built, and so not a part of the source.
-func isForeign(folder string) bool {
+// isNonSourceDir reports whether a directory is hidden, installed or built, and so not part of the source.
+func isNonSourceDir(folder string) bool {
 	base := path.Base(folder)
 	return folder != "." && (base[0] == '.' || base == "node_modules" || folder == "dist")
 }
@@ -26,7 +26,7 @@ func markdownPages(t *testing.T, fsys fs.FS) map[string]string {
 		switch {
 		case err != nil:
 			return err
-		case entry.IsDir() && isForeign(name):
+		case entry.IsDir() && isNonSourceDir(name):
 			return fs.SkipDir
 		case path.Ext(name) != ".md":
 			return nil
@@ -48,7 +48,8 @@ var (
 	linkTarget  = regexp.MustCompile(`\]\(([^)\s]+)\)`)
 )
 
-// anchors are the fragments that GitHub gives to the headings of a page, and those that it sets itself.
+// anchors returns the fragments that GitHub generates for a page's headings, and the page's explicit HTML
+// anchors.
 func anchors(text string) (all []string) {
 	seen := map[string]int{}
 	for _, m := range headingLine.FindAllStringSubmatch(text, -1) {
@@ -59,13 +60,14 @@ func anchors(text string) (all []string) {
 		}
 		all = append(all, anchor)
 	}
+
 	for _, m := range htmlAnchor.FindAllStringSubmatch(text, -1) {
 		all = append(all, m[1])
 	}
 	return all
 }
 
-// brokenLinks returns the links within the repository that lead to no file or no heading.
+// brokenLinks returns the links within the repository that point to a missing file or heading.
 func brokenLinks(t *testing.T, fsys fs.FS) (broken []string) {
 	t.Helper()
 	pages := markdownPages(t, fsys)
@@ -95,7 +97,7 @@ func brokenLinks(t *testing.T, fsys fs.FS) (broken []string) {
 func TestLinksResolve(t *testing.T) {
 	t.Parallel()
 	for _, link := range brokenLinks(t, os.DirFS("..")) {
-		t.Error(link)
+		t.Errorf("broken link: %s", link)
 	}
 }
 
@@ -120,6 +122,6 @@ func TestBrokenLinksAreFound(t *testing.T) {
 	})
 	want := []string{"README.md: docs/b.md: no such file", "docs/a.md: #comment: no such heading"}
 	if !slices.Equal(got, want) {
-		t.Errorf("got %q, want %q", got, want)
+		t.Errorf("brokenLinks = %q, want %q", got, want)
 	}
 }

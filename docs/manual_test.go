@@ -54,7 +54,8 @@ func TestShellExamplesSetTheirVariables(t *testing.T) {
 	}
 }
 
-// TestDecisionsAreListedAndCitedOnesExist reads comments, too: TestLinksResolve sees only Markdown.
+// TestDecisionsAreListedAndCitedOnesExist also checks citations in Go comments, because TestLinksResolve
+// only reads Markdown.
 func TestDecisionsAreListedAndCitedOnesExist(t *testing.T) {
 	t.Parallel()
 	index, known := page(t, "decisions/README.md"), map[string]bool{}
@@ -64,12 +65,13 @@ func TestDecisionsAreListedAndCitedOnesExist(t *testing.T) {
 			t.Errorf("decisions/README.md does not list %s", name)
 		}
 	}
+
 	cited := regexp.MustCompile(`ecisions?[/ ](\d{4}(?:-[a-z0-9-]+\.md)?)`)
 	err := fs.WalkDir(os.DirFS(".."), ".", func(name string, entry fs.DirEntry, err error) error {
 		switch {
 		case err != nil:
 			return err
-		case entry.IsDir() && isForeign(name):
+		case entry.IsDir() && isNonSourceDir(name):
 			return fs.SkipDir
 		case path.Ext(name) != ".go" && path.Ext(name) != ".md":
 			return nil

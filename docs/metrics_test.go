@@ -14,14 +14,14 @@ import (
 )
 
 var (
-	wholeName  = regexp.MustCompile(`"(iapmesh_[a-z0-9_]+)"`)
-	oneSystem  = regexp.MustCompile(`Subsystem: "([a-z_]+)"`)
-	partedName = regexp.MustCompile(`Subsystem: "([a-z_]+)",\s+Name: "([a-z_]+)"`)
-	helperCall = regexp.MustCompile(`(?:counter|gauge|histogram|gaugeFunc)\(\s*(?:"([a-z]+)", )?"([a-z_]+)",`)
-	mentioned  = regexp.MustCompile(`\biapmesh_[a-z0-9_]+`)
+	fullMetricName   = regexp.MustCompile(`"(iapmesh_[a-z0-9_]+)"`)
+	metricSubsystem  = regexp.MustCompile(`Subsystem: "([a-z_]+)"`)
+	subsystemAndName = regexp.MustCompile(`Subsystem: "([a-z_]+)",\s+Name: "([a-z_]+)"`)
+	helperCall       = regexp.MustCompile(`(?:counter|gauge|histogram|gaugeFunc)\(\s*(?:"([a-z]+)", )?"([a-z_]+)",`)
+	metricMention    = regexp.MustCompile(`\biapmesh_[a-z0-9_]+`)
 )
 
-// metricNames are those that the sources of a node make.
+// metricNames returns the names of all metrics that the non-test source code defines.
 func metricNames(t *testing.T) map[string]bool {
 	t.Helper()
 	names := map[string]bool{}
@@ -31,27 +31,31 @@ func metricNames(t *testing.T) map[string]bool {
 			return err
 		case d.IsDir() && (strings.HasPrefix(d.Name(), "_") || len(d.Name()) > 2 && d.Name()[0] == '.'):
 			return fs.SkipDir
-		case path == filepath.Join("..", "internal", "release", "compat"): // it names those that are gone
+		case path == filepath.Join("..", "internal", "release", "compat"): // This package lists metrics that no longer exist.
 			return fs.SkipDir
 		case !strings.HasSuffix(path, ".go") || strings.HasSuffix(path, "_test.go"):
 			return nil
 		}
+
 		data, err := os.ReadFile(path)
 		if err != nil {
 			return err
 		}
+
 		text := string(data)
-		for _, m := range wholeName.FindAllStringSubmatch(text, -1) {
+		for _, m := range fullMetricName.FindAllStringSubmatch(text, -1) {
 			names[m[1]] = true
 		}
+
 		if !strings.Contains(text, `Namespace: "iapmesh"`) {
 			return nil
 		}
-		for _, m := range partedName.FindAllStringSubmatch(text, -1) {
+		for _, m := range subsystemAndName.FindAllStringSubmatch(text, -1) {
 			names["iapmesh_"+m[1]+"_"+m[2]] = true
 		}
+
 		system := ""
-		if m := oneSystem.FindStringSubmatch(text); m != nil {
+		if m := metricSubsystem.FindStringSubmatch(text); m != nil {
 			system = m[1]
 		}
 		for _, m := range helperCall.FindAllStringSubmatch(text, -1) {
@@ -68,12 +72,13 @@ func metricNames(t *testing.T) map[string]bool {
 	return names
 }
 
-func TestMetricsAreExplainedAndNoOthersNamed(t *testing.T) {
+func TestMetricDocsMatchMetricsInCode(t *testing.T) {
 	t.Parallel()
 	names := metricNames(t)
 	if len(names) < 50 {
-		t.Fatalf("only %d metrics found: do the patterns still fit?", len(names))
+		t.Fatalf("found %d metrics in the source, want at least 50; check that the patterns still match", len(names))
 	}
+
 	reference := page(t, "metrics.md")
 	rows := firstCells(section(t, reference, "## Metrics"))
 	for name := range names {
@@ -81,21 +86,23 @@ func TestMetricsAreExplainedAndNoOthersNamed(t *testing.T) {
 			t.Errorf("metrics.md: no row for %s", name)
 		}
 	}
+
 	dashboard := page(t, "../deploy/grafana/iapmesh.json")
 	if !json.Valid([]byte(dashboard)) {
-		t.Error("deploy/grafana/iapmesh.json is no JSON")
+		t.Error("deploy/grafana/iapmesh.json is not valid JSON")
 	}
+
 	for file, text := range map[string]string{"metrics.md": reference, "iapmesh.json": dashboard,
 		"operating.md": page(t, "operating.md"), "audit-log.md": page(t, "audit-log.md"),
 		"route-reference.md": page(t, "route-reference.md"), "configuration.md": page(t, "configuration.md"),
 		"alerts.yaml": page(t, "../deploy/prometheus/alerts.yaml"), "alerts.md": page(t, "runbooks/alerts.md")} {
-		for _, name := range mentioned.FindAllString(text, -1) {
+		for _, name := range metricMention.FindAllString(text, -1) {
 			base := name
 			for _, suffix := range []string{"_bucket", "_sum", "_count"} {
 				base = strings.TrimSuffix(base, suffix)
 			}
 			if !names[name] && !names[base] {
-				t.Errorf("%s names %s, which no node has", file, name)
+				t.Errorf("%s mentions the metric %s, which the code does not define", file, name)
 			}
 		}
 	}
@@ -120,7 +127,8 @@ func alertRules(t *testing.T) (rules []alertRule) {
 	return slices.DeleteFunc(rules, func(r alertRule) bool { return r.Alert == "" })
 }
 
-// An alert resolves when its series disappear, which looks like a recovery. TestAlerts in e2e runs the cases.
+// An alert resolves when its series disappear, which looks like a recovery, so each critical alert needs a
+// test case for that. TestAlerts in e2e runs the cases.
 func TestEachCriticalAlertHasACaseForDisappearingSeries(t *testing.T) {
 	t.Parallel()
 	cases := page(t, "../deploy/prometheus/outages_test.yaml")
@@ -141,7 +149,7 @@ func TestEachCriticalAlertHasACaseForDisappearingSeries(t *testing.T) {
 	}
 }
 
-// TestEachAlertHasARunbook also finds sections that no alert has any more.
+// TestEachAlertHasARunbook also fails for a runbook section whose alert no longer exists.
 func TestEachAlertHasARunbook(t *testing.T) {
 	t.Parallel()
 	var alerts, sections []string
@@ -149,7 +157,7 @@ func TestEachAlertHasARunbook(t *testing.T) {
 	for _, r := range alertRules(t) {
 		alerts = append(alerts, r.Alert)
 		if severity := r.Labels["severity"]; severity != "critical" && severity != "warning" {
-			t.Errorf("%s: severity %q", r.Alert, severity)
+			t.Errorf("%s: severity = %q, want critical or warning", r.Alert, severity)
 		}
 		if !strings.Contains(tests, `alertname="`+r.Alert+`"`) {
 			t.Errorf("%s: no test in alerts_test.yaml makes it fire", r.Alert)
@@ -162,10 +170,12 @@ func TestEachAlertHasARunbook(t *testing.T) {
 			t.Errorf("%s: runbook_url is %q, want %q", r.Alert, r.Annotations["runbook_url"], want)
 		}
 	}
+
 	for _, m := range regexp.MustCompile(`(?m)^## (.+)$`).FindAllStringSubmatch(page(t, "runbooks/alerts.md"), -1) {
 		sections = append(sections, m[1])
 	}
 	if len(alerts) == 0 || !slices.Equal(alerts, sections) {
-		t.Errorf("alerts.yaml has the alerts %v, runbooks/alerts.md the sections %v", alerts, sections)
+		t.Errorf("alerts in alerts.yaml = %v, sections in runbooks/alerts.md = %v; want the same non-empty list",
+			alerts, sections)
 	}
 }

@@ -11,11 +11,12 @@ import (
 	"github.com/iapmesh/iapmesh/internal/release/compat"
 )
 
-func TestEachReleasedMetricIsThereOrHasARow(t *testing.T) {
+func TestRemovedMetricsAreListedInCompatTable(t *testing.T) {
 	t.Parallel()
 	today := metricNames(t)
-	gone := slices.DeleteFunc(mentioned.FindAllString(page(t, "../internal/release/compat/testdata/0.1/metrics.txt"), -1),
+	gone := slices.DeleteFunc(metricMention.FindAllString(page(t, "../internal/release/compat/testdata/0.1/metrics.txt"), -1),
 		func(name string) bool { return today[name] })
+
 	var rows []string
 	want := map[string]string{}
 	for _, m := range compat.Metrics() {
@@ -23,15 +24,16 @@ func TestEachReleasedMetricIsThereOrHasARow(t *testing.T) {
 		if m.New != "" {
 			want[m.Old] = m.New
 		}
-		for _, name := range mentioned.FindAllString(m.New+m.Instead, -1) {
+		for _, name := range metricMention.FindAllString(m.New+m.Instead, -1) {
 			if !today[name] {
-				t.Errorf("the row of %s names %s, which no node has", m.Old, name)
+				t.Errorf("the compat table entry for %s refers to %s, which the code does not define", m.Old, name)
 			}
 		}
 	}
+
 	slices.Sort(rows)
 	if slices.Sort(gone); !slices.Equal(rows, gone) {
-		t.Errorf("these metrics are gone:\n%v\nthe table has:\n%v", gone, rows)
+		t.Errorf("metrics removed since 0.1:\n%v\nthe compat table lists:\n%v\nwant the same names", gone, rows)
 	}
 
 	var file struct {
@@ -42,6 +44,7 @@ func TestEachReleasedMetricIsThereOrHasARow(t *testing.T) {
 	if err := yaml.Unmarshal([]byte(page(t, "../deploy/prometheus/old-names.yaml")), &file); err != nil {
 		t.Fatal(err)
 	}
+
 	got := map[string]string{}
 	for _, g := range file.Groups {
 		for _, r := range g.Rules {

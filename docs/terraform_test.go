@@ -12,16 +12,17 @@ import (
 	"github.com/iapmesh/iapmesh/node"
 )
 
-// The Terraform modules refuse the keys of node.yaml that are not in their list.
+// The Terraform modules reject any node.yaml key that is not in their list, so the list must be complete.
 func TestTerraformKnowsEveryKeyOfNodeYAML(t *testing.T) {
 	t.Parallel()
 	const file, levels = "../deploy/terraform/modules/node-keys/node-keys.txt", 5
 	want := keysBelow(reflect.TypeFor[node.Config](), "")
 	for _, path := range want {
 		if strings.Count(path, ".") > levels {
-			t.Errorf("%s: main.tf of the module needs one more level", path)
+			t.Errorf("%s is nested deeper than the module's main.tf supports; add one more level there", path)
 		}
 	}
+
 	slices.Sort(want)
 	text, err := os.ReadFile(file)
 	if err != nil {
@@ -48,7 +49,7 @@ func keysBelow(t reflect.Type, at string) (keys []string) {
 	return keys
 }
 
-// refusedText reports whether a field is the text of a credential, which only join.key may have.
+// refusedText reports whether a field is a credential's inline text, which is only allowed for join.key.
 func refusedText(t reflect.Type, at, name string) bool {
 	return t == reflect.TypeFor[node.Credential]() && name == "text" && !strings.HasSuffix(at, "join.key")
 }

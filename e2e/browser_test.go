@@ -31,20 +31,21 @@ import (
 
 const pageWithin = time.Minute
 
-// TestBrowser is a person with a browser: she signs in, is served in another region without signing in, is
-// denied where she may not go, and signs out. Screenshots are kept with -artifacts.
-func TestBrowser(t *testing.T) {
+// The test drives a real browser. The user signs in, is served in other regions without signing in again,
+// is denied access to a restricted application, and signs out. Run with -artifacts to keep the screenshots.
+func TestBrowserSignsInAcrossRegionsAndSignsOut(t *testing.T) {
 	t.Parallel()
 	path, err := exec.LookPath("chromium-headless-shell")
 	if err != nil {
 		harness.Lacks(t, "chromium-headless-shell")
 	}
+
 	m := harness.StartMesh(t)
 	b := openBrowser(t, m, path)
 	west, east, south := m.In("eu-west"), m.In("us-east"), m.In("ap-south")
 	ana := m.User("ana")
 
-	// She asks for an application, and is led to the provider's form.
+	// Opening an application redirects the user to the identity provider's sign-in form.
 	b.visits(west.URL(m.Hosts.Echo, "/"))
 	b.isAt(m.Provider.Issuer)
 	b.does("fill in the form",
@@ -57,7 +58,7 @@ func TestBrowser(t *testing.T) {
 	b.reads("Hello, "+ana.Name, ana.Username, "verified")
 	b.shot("2-echo-in-eu-west")
 
-	// The other regions know her.
+	// The other regions accept the same session.
 	for _, r := range []harness.Region{east, south} {
 		b.visits(r.URL(m.Hosts.Echo, "/"))
 		b.isAt(r.URL(m.Hosts.Echo, "/"))
@@ -65,7 +66,7 @@ func TestBrowser(t *testing.T) {
 	}
 	b.shot("3-echo-in-ap-south")
 
-	// The browser itself opens connections that stay, and sends forms in the background.
+	// WebSockets, server-sent events and background POST requests work from within a page.
 	b.visits(west.URL(m.Hosts.Echo, "/page"))
 	if got := b.script(`(async () => {
 		const socket = new WebSocket("wss://" + location.host + "/ws"), events = new EventSource("/sse?interval=10ms")
@@ -77,32 +78,35 @@ func TestBrowser(t *testing.T) {
 		const form = await fetch("/form", {method: "POST", body: "text"})
 		return [message, event.type, (await form.json()).body_bytes].join()
 	})()`); got != "a message,tick,4" {
-		t.Errorf("the page got %s", got)
+		t.Errorf("results of the WebSocket, event stream and POST = %s, want a message,tick,4", got)
 	}
 
 	b.signsInACommandLine(west)
 
-	// Billing is finance's. The page says who she is and gives an id to ask about.
+	// Only the finance group may open billing. The denial page names the user and gives a request ID to ask
+	// about.
 	b.visits(west.URL(m.Hosts.Billing, "/"))
 	b.isAt(west.URL(m.Hosts.Billing, "/"))
 	b.reads(ana.Username, "Use another account")
 	b.shot("4-denied-at-billing")
 
-	// She signs out. Whoever had copied her session cannot use it, in any region.
+	// After the user signs out, a copy of her session is refused in every region.
 	copied := b.session(west.URL(m.Hosts.Echo, "/"))
 	copied.IsServed(south)
+
 	b.visits(west.URL(m.Hosts.Echo, "/.iapmesh/sign_out"))
 	b.reads(ana.Username)
 	b.shot("5-sign-out")
 	b.does("confirm", chromedp.Click(`form button`))
 	b.arrives(west.URL(m.Hosts.SignIn, "/.iapmesh/sign_out/complete"))
-	b.reads("Sign out of the console at") // ana is an owner, so the page waits
+	b.reads("Sign out of the console at") // Ana is an owner, so the page waits for her to continue.
 	b.does("continue", chromedp.Click(`a.button`))
 	b.reads("in every region", "You are signed out of dev, too")
 	b.shot("6-signed-out")
+
 	b.visits(west.URL(m.Hosts.Echo, "/"))
-	b.isAt(m.Provider.Issuer)                               // the next person is asked who they are
-	for _, r := range []harness.Region{west, east, south} { // it is committed; each hears it a moment later
+	b.isAt(m.Provider.Issuer)                               // the next user must sign in at the provider
+	for _, r := range []harness.Region{west, east, south} { // The sign-out is committed, but reaches each region a moment later.
 		harness.Eventually(t, harness.DoneWithin, "the session is refused in "+r.Name, func() error {
 			a, err := copied.Tries(r, m.Hosts.Echo, "/hello")
 			if err == nil && a.Status != http.StatusUnauthorized {
@@ -111,6 +115,7 @@ func TestBrowser(t *testing.T) {
 			return err
 		})
 	}
+
 	b.signsInElsewhere(west)
 	b.opensAFrame(west)
 }
@@ -122,6 +127,7 @@ func TestBrowserSignInKeepsURL(t *testing.T) {
 	if err != nil {
 		harness.Lacks(t, "chromium-headless-shell")
 	}
+
 	m := harness.StartMesh(t)
 	b := openBrowser(t, m, path)
 	in, ana := m.In("eu-west"), m.User("ana")
@@ -141,8 +147,9 @@ func TestBrowserSignInKeepsURL(t *testing.T) {
 		b.visits(link)
 		b.arrives(m.Provider.Issuer + "/login")
 		if at := b.location(); strings.Contains(at, "#") {
-			t.Errorf("the provider can read the fragment: %.300s", at)
+			t.Errorf("the provider's URL %.300s contains the fragment, want it hidden from the provider", at)
 		}
+
 		b.does("sign in",
 			chromedp.SendKeys(`input[name="username"]`, ana.Username),
 			chromedp.SendKeys(`input[name="password"]`, ana.Password),
@@ -155,7 +162,8 @@ func TestBrowserSignInKeepsURL(t *testing.T) {
 	}
 }
 
-// longAddress is the longest address that survives a sign-in. It can hardly be compressed.
+// longAddress pads begin to the longest URL that survives a sign-in. The padding is random, so it barely
+// compresses.
 func longAddress(begin string) string {
 	for len(begin) < 7900 {
 		begin += rand.Text() + "=%2F&"
@@ -163,7 +171,7 @@ func longAddress(begin string) string {
 	return begin + strings.Repeat("x", 8000-len(begin))
 }
 
-// forgetsCookies also says whether pages may run scripts from now on.
+// forgetsCookies clears the browser's cookies and sets whether pages may run scripts from now on.
 func (b *browser) forgetsCookies(scripts bool) {
 	b.t.Helper()
 	_, err := chromedp.Call(b.ctx, network.ClearBrowserCookies, cdp.Empty{})
@@ -176,7 +184,8 @@ func (b *browser) forgetsCookies(scripts bool) {
 	}
 }
 
-// signsInACommandLine copies a code from the page into a terminal on another computer.
+// signsInACommandLine runs `iapmesh login --no-browser` as if on another computer, and pastes the code that
+// the browser shows into it.
 func (b *browser) signsInACommandLine(in harness.Region) {
 	b.t.Helper()
 	terminal := harness.NewCommandLine(b.t, b.mesh.Dir, b.t.TempDir())
@@ -185,6 +194,7 @@ func (b *browser) signsInACommandLine(in harness.Region) {
 	host := strings.TrimPrefix(in.URL(b.mesh.Hosts.Echo, ""), "https://")
 	cmd := exec.CommandContext(ctx, harness.Binary(b.t), "login", host, "--no-browser")
 	cmd.Env = append(terminal.Env, "SSL_CERT_FILE="+b.mesh.CAFile)
+
 	keys, err := cmd.StdinPipe()
 	if err != nil {
 		b.t.Fatal(err)
@@ -196,6 +206,7 @@ func (b *browser) signsInACommandLine(in harness.Region) {
 	if err != nil {
 		b.t.Fatal(err)
 	}
+
 	lines := bufio.NewScanner(screen)
 	for lines.Scan() && !strings.Contains(lines.Text(), "https://") {
 	}
@@ -205,6 +216,7 @@ func (b *browser) signsInACommandLine(in harness.Region) {
 	b.does("confirm", chromedp.Click(`form button`))
 	b.reads("Paste this code")
 	b.reads("Do not share it with anyone")
+
 	harness.Eventually(b.t, pageWithin, "the button copies the code", func() error {
 		said, err := chromedp.Run(ctx, chromedp.Evaluate[string](
 			`(b => (b.click(), b.textContent))(document.querySelector("main button"))`,
@@ -215,19 +227,20 @@ func (b *browser) signsInACommandLine(in harness.Region) {
 		return err
 	})
 	b.shot("command-line-2-code")
+
 	code, err := chromedp.Run(ctx, chromedp.Text("code#copy"))
 	if err == nil {
 		_, err = io.WriteString(keys, code+"\n")
 	}
-	for lines.Scan() { // until it ends
+	for lines.Scan() { // drain the output until the command exits
 	}
 	if err = errors.Join(err, cmd.Wait()); err != nil {
-		b.t.Errorf("iapmesh login: %v: %s", err, lines.Text())
+		b.t.Errorf("iapmesh login failed: %v; last output line: %s", err, lines.Text())
 	}
 }
 
-// signsInElsewhere opens an application in another domain than the sign-in host's. It has an API on a host of
-// its own, and one sign-in is enough for both.
+// signsInElsewhere opens an application in a different domain from the sign-in host. The application has an
+// API on a separate host, and one sign-in must cover both.
 func (b *browser) signsInElsewhere(in harness.Region) {
 	b.t.Helper()
 	const shop, api = "echo.shop.localhost", "api.shop.localhost"
@@ -236,6 +249,7 @@ func (b *browser) signsInElsewhere(in harness.Region) {
 	if err != nil {
 		b.t.Fatal(err)
 	}
+
 	signIn, echo := "sign_in_host: "+b.mesh.Hosts.SignIn, "hosts: ["+b.mesh.Hosts.Echo+"]"
 	changed := strings.NewReplacer(
 		signIn, "sign_in_return_hosts: [auth.shop.localhost]\nsign_in_together: [["+shop+", "+api+"]]\n"+signIn,
@@ -246,6 +260,7 @@ func (b *browser) signsInElsewhere(in harness.Region) {
 		b.t.Fatal(err)
 	}
 	b.mesh.Run("apply", "-f", file, "--wait")
+
 	ana := b.mesh.User("ana")
 	b.visits(in.URL(shop, "/"))
 	b.isAt(b.mesh.Provider.Issuer)
@@ -256,9 +271,10 @@ func (b *browser) signsInElsewhere(in harness.Region) {
 	)
 	b.arrives(in.URL(shop, "/"))
 	b.reads("Hello, "+ana.Name, ana.Username, "verified")
+
 	copied := b.session(in.URL(api, "/"))
-	harness.Eventually(b.t, harness.DoneWithin, "the API serves her at once", func() error {
-		a, err := copied.Tries(in, api, "/hello") // fails until the certificate names the host
+	harness.Eventually(b.t, harness.DoneWithin, "the API host accepts the session without another sign-in", func() error {
+		a, err := copied.Tries(in, api, "/hello") // fails until the certificate covers the host
 		if err == nil && a.Status != http.StatusOK {
 			err = fmt.Errorf("status %d", a.Status)
 		}
@@ -266,7 +282,8 @@ func (b *browser) signsInElsewhere(in harness.Region) {
 	})
 }
 
-// opensAFrame opens a page of another site that shows an application. The user signs in beside it.
+// opensAFrame opens a page on another site that embeds an application in an iframe. The user signs in
+// outside the frame.
 func (b *browser) opensAFrame(in harness.Region) {
 	b.t.Helper()
 	file := filepath.Join(b.mesh.Dir, "mesh.yaml")
@@ -274,7 +291,8 @@ func (b *browser) opensAFrame(in harness.Region) {
 	if err != nil {
 		b.t.Fatal(err)
 	}
-	const portal = "127.0.0.1" // all names in localhost are one site
+
+	const portal = "127.0.0.1" // a separate site, because all names under localhost count as one
 	echo := in.URL(b.mesh.Hosts.Echo, "/")
 	changed := strings.Replace(string(text), "assertion: {", "frame_origins: ['"+in.URL(portal, "")+
 		"']\nresponse_headers: {Content-Security-Policy: ''}\nassertion: {", 1) + `
@@ -289,9 +307,11 @@ allow: [{anyone: true}]
 		b.t.Fatal(err)
 	}
 	b.mesh.Run("apply", "-f", file, "--wait")
+
 	b.visits(in.URL(portal, "/"))
 	b.frame().reads("Sign in first", "Sign in using a new tab")
 	b.shot("frame-1-sign-in")
+
 	b.visits(echo + ".iapmesh/sign_in")
 	b.arrives(echo)
 	b.visits(in.URL(portal, "/"))
@@ -299,7 +319,7 @@ allow: [{anyone: true}]
 	b.shot("frame-2-signed-in")
 }
 
-// frame is the browser within the frame of its page.
+// frame returns a browser that acts on the iframe of the current page.
 func (b *browser) frame() *browser {
 	b.t.Helper()
 	frame := *b
@@ -318,24 +338,27 @@ func (b *browser) frame() *browser {
 	return &frame
 }
 
-// session copies the browser's session at a page into a client of ours.
+// session copies the browser's session cookies for a page into an HTTP test client.
 func (b *browser) session(page string) *harness.Person {
 	b.t.Helper()
 	ctx, cancel := context.WithTimeout(b.ctx, pageWithin)
 	defer cancel()
 	found, err := chromedp.Call(ctx, network.GetCookies, network.GetCookiesParams{URLs: []string{page}})
 	if err != nil {
-		b.t.Fatalf("cookies of %s: %v", page, err)
+		b.t.Fatalf("get the cookies of %s: %v", page, err)
 	}
+
 	at, err := url.Parse(page)
 	if err != nil {
 		b.t.Fatal(err)
 	}
+
 	p := b.mesh.Person("ana")
 	for _, c := range found.Cookies {
 		if strings.HasPrefix(c.Name, "__Host-iapmesh_session") {
 			if !c.HTTPOnly || !c.Secure || c.SameSite != network.CookieSameSiteLax {
-				b.t.Errorf("cookie %s: HttpOnly %v, Secure %v, SameSite %s", c.Name, c.HTTPOnly, c.Secure, c.SameSite)
+				b.t.Errorf("cookie %s: HttpOnly = %v, Secure = %v, SameSite = %s; want true, true, Lax",
+					c.Name, c.HTTPOnly, c.Secure, c.SameSite)
 			}
 			p.API.Jar.SetCookies(at,
 				[]*http.Cookie{{Name: c.Name, Value: c.Value, Path: "/", Secure: true, HttpOnly: true}})
@@ -344,12 +367,12 @@ func (b *browser) session(page string) *harness.Person {
 	return p
 }
 
-// browser is a real one.
+// browser drives a real headless Chromium.
 type browser struct {
 	t    *testing.T
 	mesh *harness.DevMesh
 	ctx  context.Context
-	dir  string // of screenshots
+	dir  string // where screenshots are saved
 }
 
 func openBrowser(t *testing.T, m *harness.DevMesh, path string) *browser {
@@ -358,22 +381,23 @@ func openBrowser(t *testing.T, m *harness.DevMesh, path string) *browser {
 		chromedp.ExecPath(path), chromedp.NoSandbox, chromedp.NoFirstRun, chromedp.DisableGPU, chromedp.Headless,
 		chromedp.UserDataDir(t.TempDir()), chromedp.WindowSize(1000, 760),
 		chromedp.Flag("disable-background-networking", true), chromedp.Flag("disable-dev-shm-usage", true),
-		chromedp.Flag("site-per-process", true), // as browsers with a window do: a frame of another site is a target
-		// Certificates are verified, and our root is known: by its key, so that no trust store of this machine is
-		// touched.
+		chromedp.Flag("site-per-process", true), // as in desktop browsers, a cross-site frame becomes a separate DevTools target
+		// Certificates are still verified. The test CA is trusted by its public key, so that the machine's trust
+		// stores stay untouched.
 		chromedp.Flag("ignore-certificate-errors-spki-list", spki(t, m.CAFile)),
 	)
 	t.Cleanup(cancel)
+
 	ctx, cancel := chromedp.NewContext(allocator)
 	t.Cleanup(cancel)
 	b := &browser{t: t, mesh: m, ctx: ctx, dir: t.ArtifactDir()}
-	if err := chromedp.Do(ctx); err != nil { // starts it, without a limit: that would be the browser's
+	if err := chromedp.Do(ctx); err != nil { // This starts the browser. It has no timeout, which would limit the browser's lifetime.
 		t.Fatalf("start %s: %v", path, err)
 	}
 	return b
 }
 
-// opensTab shares the browser's cookies.
+// opensTab opens a new tab that shares the browser's cookies.
 func (b *browser) opensTab() *browser {
 	b.t.Helper()
 	ctx, cancel := chromedp.NewContext(b.ctx)
@@ -386,7 +410,7 @@ func (b *browser) opensTab() *browser {
 	return &tab
 }
 
-// script runs JavaScript in the page, and returns the string that it ends with, or promises.
+// script runs JavaScript in the page and returns its string result, awaiting it if it is a promise.
 func (b *browser) script(text string) string {
 	b.t.Helper()
 	ctx, cancel := context.WithTimeout(b.ctx, pageWithin)
@@ -398,13 +422,15 @@ func (b *browser) script(text string) string {
 	return got
 }
 
-// spki is how Chromium names a certificate's key.
+// spki returns the base64 SHA-256 hash of a certificate's public key, which is how Chromium's flags
+// identify it.
 func spki(t *testing.T, file string) string {
 	t.Helper()
 	data, err := os.ReadFile(file)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	block, _ := pem.Decode(data)
 	if block == nil {
 		t.Fatalf("%s holds no certificate", file)
@@ -413,11 +439,12 @@ func spki(t *testing.T, file string) string {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	sum := sha256.Sum256(cert.RawSubjectPublicKeyInfo)
 	return base64.StdEncoding.EncodeToString(sum[:])
 }
 
-// does runs steps in a row.
+// does runs browser actions in order, and fails the test with the given description if one fails.
 func (b *browser) does(what string, steps ...chromedp.Action[chromedp.Void]) {
 	b.t.Helper()
 	ctx, cancel := context.WithTimeout(b.ctx, pageWithin)
@@ -444,7 +471,7 @@ func (b *browser) location() string {
 	return at
 }
 
-// isAt says on which page the browser is, by how its address begins.
+// isAt checks that the browser's current URL starts with prefix.
 func (b *browser) isAt(prefix string) {
 	b.t.Helper()
 	if at := b.location(); !strings.HasPrefix(at, prefix) {
@@ -453,7 +480,7 @@ func (b *browser) isAt(prefix string) {
 	}
 }
 
-// arrives waits until redirects have led to a page, whatever its query.
+// arrives waits until redirects have led to the given page, ignoring the query string.
 func (b *browser) arrives(page string) {
 	b.t.Helper()
 	harness.Eventually(b.t, pageWithin, "the browser is at "+page, func() error {
@@ -465,7 +492,7 @@ func (b *browser) arrives(page string) {
 	b.does("wait for the page", chromedp.WaitReady("body"))
 }
 
-// reads finds words on the page, which may still be on its way.
+// reads waits until the page, which may still be loading, contains all the given texts.
 func (b *browser) reads(words ...string) {
 	b.t.Helper()
 	defer func() {
@@ -473,7 +500,8 @@ func (b *browser) reads(words ...string) {
 			b.shot("unexpected")
 		}
 	}()
-	harness.Eventually(b.t, pageWithin, "the page says what it should", func() error {
+
+	harness.Eventually(b.t, pageWithin, "the page contains the expected text", func() error {
 		ctx, cancel := context.WithTimeout(b.ctx, pageWithin)
 		defer cancel()
 		text, err := chromedp.Run(ctx, chromedp.Text("body"))
@@ -489,14 +517,14 @@ func (b *browser) reads(words ...string) {
 	})
 }
 
-// shot keeps a picture of the page.
+// shot saves a screenshot of the page.
 func (b *browser) shot(name string) {
 	b.t.Helper()
 	ctx, cancel := context.WithTimeout(b.ctx, pageWithin)
 	defer cancel()
 	png, err := chromedp.Run(ctx, chromedp.CaptureScreenshot())
 	if err != nil {
-		b.t.Errorf("picture of %s: %v", name, err)
+		b.t.Errorf("take screenshot %s: %v", name, err)
 		return
 	}
 	if err := os.WriteFile(filepath.Join(b.dir, name+".png"), png, 0o644); err != nil {

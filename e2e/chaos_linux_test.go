@@ -11,32 +11,36 @@ import (
 	"time"
 )
 
-// outlastsRule is how long a fault must last so that the rule for warnings is tried.
+// outlastsRule is how long a fault must last for the test to check that the mesh warns about it.
 const outlastsRule = warnsWithin + 20*time.Second
 
-// fullRun is the shortest CHAOS that has time for every lasting scenario and for some of the others.
+// fullRun is the shortest CHAOS duration that leaves time for every long-lasting scenario and some of the
+// others.
 const fullRun = 30 * time.Minute
 
-// round is a scenario, and how long its fault lasts.
+// round is one run of a scenario, with the duration of its fault.
 type round struct {
 	scenario
 	lasts time.Duration
 }
 
-// plan is what the environment asks of TestMeshRecoversFromFaults.
+// plan holds the settings that TestMeshRecoversFromFaults reads from environment variables.
 type plan struct {
-	only   string // SCENARIO
-	chosen bool   // whether that is set
+	only   string // value of SCENARIO
+	chosen bool   // whether SCENARIO is set
 	lasts  time.Duration
-	chaos  time.Duration // 0: no chance
+	chaos  time.Duration // value of CHAOS; 0 disables random scenarios
 	seed   uint64
 }
 
-// TestMeshRecoversFromFaults breaks one thing after another, and lets the mesh mend itself: one with three control
-// nodes, and beside it one with one. It runs a short selection, or the scenarios whose names contain SCENARIO,
-// each for LASTS (3s). With CHAOS=30m it runs all lasting scenarios, and then the others by chance until that time is
-// over; a shorter CHAOS plays a random sample of all scenarios.
-// SEED repeats the order. After a failure it goes on with a new mesh. With -artifacts, the logs of the nodes stay.
+// TestMeshRecoversFromFaults injects one fault after another and checks that the mesh recovers by itself.
+// It tests a mesh with three control nodes and, in parallel, a mesh with one.
+//
+// It runs a short selection of scenarios, or the scenarios whose names contain SCENARIO, each for LASTS
+// (default 3s). With CHAOS=30m it runs all long-lasting scenarios, and then the others at random until that
+// time is up. A shorter CHAOS runs a random sample of all scenarios. SEED reproduces the order.
+//
+// After a failure, the test continues with a new mesh. Run with -artifacts to keep the nodes' logs.
 func TestMeshRecoversFromFaults(t *testing.T) {
 	p := readPlan(t)
 	for _, size := range []struct {
@@ -68,7 +72,7 @@ func TestMeshRecoversFromFaults(t *testing.T) {
 				if !began {
 					return
 				}
-				if more { // it has failed
+				if more { // The scenario failed, so skip it on the next mesh.
 					now, more = next()
 				}
 			}
@@ -90,29 +94,31 @@ func readPlan(t *testing.T) (p plan) {
 		64); err != nil {
 		t.Fatalf("SEED: %v", err)
 	}
+
 	if p.chaos > 0 {
 		t.Logf("SEED=%d", p.seed)
-		buildSkewable(t) // it can take minutes, which are no part of the run
+		buildSkewable(t) // Build now: it can take minutes, which must not count against the run.
 	}
 	return p
 }
 
-// rounds returns what deals the scenarios of one mesh.
+// rounds returns an iterator over the scenarios to run against one mesh.
 func (p plan) rounds(all []scenario) (next func() (round, bool)) {
-	chance, end := rand.New(rand.NewPCG(p.seed, 0)), time.Now().Add(p.chaos)
-	var due, spare []round // whatever the time; while there is time
+	random, end := rand.New(rand.NewPCG(p.seed, 0)), time.Now().Add(p.chaos)
+	var due, spare []round // due rounds always run; spare rounds run only while there is time left
 	for _, f := range all {
 		switch {
 		case p.chaos > 0 && f.tags&lasting != 0:
 			due = append(due, round{f, outlastsRule})
 		case p.chaos > 0:
-			spare = append(spare, round{f, time.Duration(chance.IntN(30)) * time.Second})
+			spare = append(spare, round{f, time.Duration(random.IntN(30)) * time.Second})
 		case p.chosen && strings.Contains(f.name, p.only), !p.chosen && f.tags&short != 0:
 			due = append(due, round{f, p.lasts})
 		}
 	}
+
 	shuffled := func(rounds []round) []round {
-		chance.Shuffle(len(rounds), func(i, j int) { rounds[i], rounds[j] = rounds[j], rounds[i] })
+		random.Shuffle(len(rounds), func(i, j int) { rounds[i], rounds[j] = rounds[j], rounds[i] })
 		return rounds
 	}
 	if p.chaos > 0 {
@@ -121,6 +127,7 @@ func (p plan) rounds(all []scenario) (next func() (round, bool)) {
 		}
 		due, spare = shuffled(due), shuffled(spare)
 	}
+
 	return func() (now round, more bool) {
 		switch {
 		case len(due) > 0:
@@ -130,7 +137,7 @@ func (p plan) rounds(all []scenario) (next func() (round, bool)) {
 		case len(spare) > 0:
 			now, spare = spare[0], spare[1:]
 		default:
-			now = round{all[chance.IntN(len(all))], time.Duration(chance.IntN(30)) * time.Second}
+			now = round{all[random.IntN(len(all))], time.Duration(random.IntN(30)) * time.Second}
 		}
 		return now, true
 	}
@@ -146,7 +153,8 @@ func TestShortChaosRunEndsOnTime(t *testing.T) {
 		}
 
 		if took := time.Since(start); took < p.chaos || took > p.chaos+outlastsRule {
-			t.Errorf("CHAOS=%s took %s", p.chaos, took)
+			t.Errorf("a run with CHAOS=%s took %s, want it to overrun by at most one scenario and never end early",
+				p.chaos, took)
 		}
 		if !played[lasting] || !played[0] {
 			t.Errorf("played lasting scenarios: %t, other scenarios: %t; want both", played[lasting], played[0])
@@ -154,7 +162,7 @@ func TestShortChaosRunEndsOnTime(t *testing.T) {
 	})
 }
 
-// plays runs one scenario, and ends the test if a promise is broken.
+// plays runs one scenario, and stops the test if the mesh violates one of its guarantees.
 func (tr *traffic) plays(visitor *user, f round) {
 	w, began := tr.cluster, time.Now()
 	defer func() {
@@ -162,16 +170,19 @@ func (tr *traffic) plays(visitor *user, f round) {
 			w.T.Logf("FAILED: SCENARIO=%q LASTS=%s, from %s", f.name, f.lasts, began.Format(time.TimeOnly))
 		}
 	}()
+
 	controls := w.controls()
 	if err := tr.blocks(tr.signsIn(controls[len(controls)-1])); err != nil {
-		w.T.Errorf("before the fault: %v", err)
+		w.T.Errorf("block a user before the fault: %v", err)
 	}
+
 	tr.during(visitor, func() { f.does(tr, f.lasts) })
 	broken := time.Since(began)
-	tr.promisesHold(visitor)
+	tr.checksGuarantees(visitor)
 	if w.T.Failed() {
 		w.T.FailNow()
 	}
-	w.T.Logf("PASSED: %s: %s broken, %s until all was proved", f.name, broken.Round(time.Second),
-		(time.Since(began) - broken).Round(time.Second))
+
+	w.T.Logf("PASSED: %s: the fault lasted %s, and verifying recovery took %s",
+		f.name, broken.Round(time.Second), (time.Since(began) - broken).Round(time.Second))
 }

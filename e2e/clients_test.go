@@ -32,8 +32,9 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev/ca"
 )
 
-// TestClientInterop opens applications with programs that know nothing of the mesh: each sends a token, as
-// docs/clients.md shows. Between two requests of each program, the node that it talks to is killed.
+// TestClientInterop accesses applications with third-party clients that know nothing about the mesh. Each
+// client sends a token, as docs/clients.md describes. Between two requests of each client, the node that it
+// talks to is killed.
 func TestClientInterop(t *testing.T) {
 	apps := os.Getenv("IAPMESH_APPS")
 	if apps == "" {
@@ -44,6 +45,7 @@ func TestClientInterop(t *testing.T) {
 			harness.Lacks(t, program)
 		}
 	}
+
 	m := harness.StartMesh(t)
 	west := m.In("eu-west")
 	servePrograms(m, apps)
@@ -58,16 +60,18 @@ func TestClientInterop(t *testing.T) {
 	for name, use := range uses {
 		t.Run(name, func(t *testing.T) { use(t, c, true) })
 	}
+
 	west.Kill()
 	for name, use := range uses {
 		t.Run(name+" after its node was killed", func(t *testing.T) { use(t, c, false) })
 	}
 }
 
-// programs are a user's, on a computer of their own. They reach the mesh through a load balancer.
+// programs runs a user's client programs as if on a separate computer. They reach the mesh through a load
+// balancer.
 type programs struct {
 	*harness.DevMesh
-	grpcurl string // the program
+	grpcurl string // path of the grpcurl binary
 	tokens  map[string]string
 }
 
@@ -78,6 +82,7 @@ func newPrograms(m *harness.DevMesh) *programs {
 		b = append(b, r.Proxy)
 	}
 	at := b.serve(m.T)
+
 	c := &programs{DevMesh: m, tokens: map[string]string{}}
 	c.Env = append(harness.WithProxy(c.Env, "http://"+at), "SSL_CERT_FILE="+m.CAFile,
 		"GIT_SSL_CAINFO="+m.CAFile, "CURL_CA_BUNDLE="+m.CAFile, "NODE_EXTRA_CA_CERTS="+m.CAFile,
@@ -86,7 +91,7 @@ func newPrograms(m *harness.DevMesh) *programs {
 	return c
 }
 
-// balancer leads each connection to the first node that is there.
+// balancer is a list of proxy addresses. It connects to the first one that accepts.
 type balancer []string
 
 func (b balancer) dial(ctx context.Context) (net.Conn, error) {
@@ -101,7 +106,8 @@ func (b balancer) dial(ctx context.Context) (net.Conn, error) {
 	return nil, errors.Join(errs...)
 }
 
-// serve takes the method CONNECT for every host, because few programs know that *.localhost is this computer.
+// serve starts an HTTP CONNECT proxy that sends every host to the balancer, because few programs resolve
+// *.localhost to this computer. It returns the proxy's address.
 func (b balancer) serve(t testing.TB) string {
 	s := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		to, err := b.dial(r.Context())
@@ -115,13 +121,13 @@ func (b balancer) serve(t testing.TB) string {
 			return
 		}
 		fmt.Fprint(from, "HTTP/1.1 200 OK\r\n\r\n")
-		join(from, to)
+		spliceConns(from, to)
 	}))
 	t.Cleanup(s.Close)
 	return s.Listener.Addr().String()
 }
 
-func join(a, b net.Conn) {
+func spliceConns(a, b net.Conn) {
 	go func() {
 		_, _ = io.Copy(a, b)
 		a.Close()
@@ -130,7 +136,7 @@ func join(a, b net.Conn) {
 	b.Close()
 }
 
-// signsIn runs iapmesh login, and confirms in a browser.
+// signsIn runs iapmesh login and confirms the sign-in in a browser.
 func (c *programs) signsIn(in harness.Region) {
 	c.T.Helper()
 	ctx, cancel := context.WithTimeout(c.T.Context(), harness.RequestWithin)
@@ -142,15 +148,17 @@ func (c *programs) signsIn(in harness.Region) {
 	if err := cmd.Start(); err != nil {
 		c.T.Fatal(err)
 	}
+
 	var address string
-	harness.Eventually(c.T, harness.ReadyWithin, "login prints an address", func() error {
+	harness.Eventually(c.T, harness.ReadyWithin, "iapmesh login prints a sign-in URL", func() error {
 		if address = regexp.MustCompile(`https://\S+`).FindString(said.String()); address == "" {
 			return errors.New(said.String())
 		}
 		return nil
 	})
+
 	ana := c.Person("ana")
-	harness.Eventually(c.T, harness.DoneWithin, "the browser confirms", func() error {
+	harness.Eventually(c.T, harness.DoneWithin, "the browser has confirmed the sign-in", func() error {
 		page, err := ana.Browser.SignIn(c.T.Context(), address, ana.Username, ana.Password)
 		if err != nil {
 			return err
@@ -164,12 +172,13 @@ func (c *programs) signsIn(in harness.Region) {
 		}
 		return err
 	})
+
 	if err := cmd.Wait(); err != nil {
-		c.T.Fatalf("%v: %s", err, said)
+		c.T.Fatalf("iapmesh login failed: %v; output: %s", err, said)
 	}
 }
 
-// token returns the first one for a host: a program keeps it when its node is killed.
+// token returns a cached token for a host, because a client keeps its token when its node is killed.
 func (c *programs) token(t *testing.T, host string) string {
 	t.Helper()
 	if c.tokens[host] == "" {
@@ -182,7 +191,8 @@ func (c *programs) token(t *testing.T, host string) string {
 	return c.tokens[host]
 }
 
-// does runs a program in a directory, with text as its input, and returns what it printed.
+// does runs a program in the mesh's directory with text on stdin, and returns its output. It fails the test
+// if the program fails.
 func (c *programs) does(t *testing.T, text, name string, args ...string) string {
 	t.Helper()
 	out, err := c.tries(t, text, name, args...)
@@ -193,7 +203,7 @@ func (c *programs) does(t *testing.T, text, name string, args ...string) string 
 }
 
 func (c *programs) tries(t *testing.T, text, name string, args ...string) (string, error) {
-	ctx, cancel := context.WithTimeout(t.Context(), 5*harness.RequestWithin) // some hash and send large files
+	ctx, cancel := context.WithTimeout(t.Context(), 5*harness.RequestWithin) // some programs hash and send large files
 	defer cancel()
 	cmd := exec.CommandContext(ctx, name, args...)
 	cmd.Env, cmd.Dir, cmd.Stdin = c.Env, c.Dir, strings.NewReader(text)
@@ -201,7 +211,7 @@ func (c *programs) tries(t *testing.T, text, name string, args ...string) (strin
 	return string(out), err
 }
 
-func usesGit(t *testing.T, c *programs, before bool) {
+func usesGit(t *testing.T, c *programs, beforeKill bool) {
 	const at = "https://git.localhost/shop.git"
 	as := func(token string, args ...string) (string, error) {
 		return c.tries(t, "", "git", append([]string{"-c", "user.name=ana", "-c", "user.email=ana@example.com",
@@ -214,53 +224,58 @@ func usesGit(t *testing.T, c *programs, before bool) {
 			t.Fatalf("git %s: %v\n%s", args, err, out)
 		}
 	}
-	if before {
-		c.token(t, "git.localhost") // the node serves the host by now
-		// Git says what to do.
+
+	if beforeKill {
+		c.token(t, "git.localhost") // wait until the node serves the host
+		// With a wrong password, Git shows the user how to get a token.
 		if out, err := as("wrong", "clone", at, "nothing"); err == nil || !strings.Contains(out,
 			"remote: Sign in first") || !strings.Contains(out, "iapmesh token git.localhost") {
-			t.Errorf("with a wrong password: %v\n%s", err, out)
+			t.Errorf("git clone with a wrong password: error %v, want a failure that explains how to get a token:\n%s",
+				err, out)
 		}
 		git("clone", at, "shop")
 	}
-	name := fmt.Sprint("before-", before)
+
+	name := fmt.Sprint("before-", beforeKill)
 	file := []byte(name)
-	if before {
+	if beforeKill {
 		file = randomBytes(100 << 20)
 	}
 	if err := os.WriteFile(filepath.Join(c.Dir, "shop", name), file, 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	git("-C", "shop", "add", ".")
 	git("-C", "shop", "commit", "-m", name)
 	git("-C", "shop", "push", "origin", "HEAD")
-	if before {
+	if beforeKill {
 		git("clone", at, "clone")
 		if got, err := os.ReadFile(filepath.Join(c.Dir, "clone", name)); err != nil || !bytes.Equal(got, file) {
-			t.Errorf("of %d bytes, %d came back: %v", len(file), len(got), err)
+			t.Errorf("pushed %d bytes and cloned %d back (error %v), want identical contents", len(file), len(got), err)
 		}
 	}
 
-	// A job reads with the key of its service, and cannot push.
+	// A CI job can read with its service key, but cannot push.
 	token := strings.TrimSpace(c.Run("token", "git.localhost", "--key-file", "job.key"))
 	if out, err := as(token, "ls-remote", at); err != nil || !strings.Contains(out, "refs/heads/") {
-		t.Errorf("a service sees %s, %v", out, err)
+		t.Errorf("git ls-remote as a service = %s, error %v; want the branches listed", out, err)
 	}
 	if out, err := as(token, "-C", "shop", "push", "origin", "HEAD:refs/heads/job"); err == nil ||
 		!strings.Contains(out, "403") {
-		t.Errorf("a service pushed: %s", out)
+		t.Errorf("git push as a service: want a 403 failure, got output: %s", out)
 	}
 }
 
-func usesRegistry(t *testing.T, c *programs, before bool) {
+func usesRegistry(t *testing.T, c *programs, beforeKill bool) {
 	auth := filepath.Join(c.Dir, "registry.json")
 	skopeo := func(text string, args ...string) string {
 		return c.does(t, text, "skopeo", append([]string{"--insecure-policy"}, args...)...)
 	}
-	if !before { // it signed in before
+	if !beforeKill { // Reuse the login from before the node was killed.
 		skopeo("", "copy", "--src-authfile", auth, "docker://registry.localhost/shop:1", "dir:"+t.TempDir())
 		return
 	}
+
 	layer := filepath.Join(c.Dir, "layer.tar")
 	var files bytes.Buffer
 	w := tar.NewWriter(&files)
@@ -269,12 +284,13 @@ func usesRegistry(t *testing.T, c *programs, before bool) {
 		write(w, string(randomBytes(size))), w.Close(), os.WriteFile(layer, files.Bytes(), 0o600)); err != nil {
 		t.Fatal(err)
 	}
+
 	skopeo(c.token(t, "registry.localhost"), "login", "--authfile", auth, "-u", "any", "--password-stdin",
 		"registry.localhost")
 	skopeo("", "copy", "--dest-authfile", auth, "--preserve-digests", "tarball:"+layer, "docker://registry.localhost/shop:1")
 }
 
-// randomBytes cannot be compressed.
+// randomBytes returns n incompressible bytes.
 func randomBytes(n int) []byte {
 	b := make([]byte, n)
 	_, _ = rand.NewChaCha8([32]byte{}).Read(b) // it never fails
@@ -286,14 +302,14 @@ func write(w io.Writer, text string) error {
 	return err
 }
 
-func usesNPM(t *testing.T, c *programs, before bool) {
+func usesNPM(t *testing.T, c *programs, beforeKill bool) {
 	config := filepath.Join(c.Dir, "npmrc")
 	npm := func(dir string, args ...string) {
 		t.Helper()
 		c.does(t, "", "npm", append(args, "--prefix", dir, "--userconfig", config, "--cache", filepath.Join(c.Dir, "npm"),
 			"--no-audit", "--no-fund", "--no-update-notifier")...)
 	}
-	if before {
+	if beforeKill {
 		lib := filepath.Join(c.Dir, "lib")
 		if err := errors.Join(os.Mkdir(lib, 0o700),
 			os.WriteFile(filepath.Join(lib, "package.json"), []byte(`{"name": "@shop/lib", "version": "1.0.0"}`), 0o600),
@@ -311,45 +327,52 @@ func usesPip(t *testing.T, c *programs, _ bool) {
 		"--dest", t.TempDir(), "--index-url", "https://any:"+c.token(t, "pip.localhost")+"@pip.localhost/simple/", "shop")
 }
 
-// usesRclone copies and moves files on WebDAV servers, which refuse a Destination on another host than their own.
-func usesRclone(t *testing.T, c *programs, before bool) {
+// usesRclone copies and moves files on WebDAV servers, which reject a Destination header that names another
+// host.
+func usesRclone(t *testing.T, c *programs, beforeKill bool) {
 	rclone := func(args ...string) string {
 		t.Helper()
 		return c.does(t, "", "rclone", append([]string{"--config", filepath.Join(c.Dir, "rclone.conf"), "--retries=1"},
 			args...)...)
 	}
-	if before {
-		c.token(t, "files.localhost") // the node serves the host by now
+
+	if beforeKill {
+		c.token(t, "files.localhost") // wait until the node serves the host
 		rclone("config", "create", "files", "webdav", "url=https://files.localhost/",
 			"bearer_token_command="+harness.Binary(t)+" token files.localhost")
 		rclone("config", "create", "team", "webdav", "url=https://team.localhost/team/", "user=any", "--obscure",
 			"pass="+c.token(t, "team.localhost"))
 	}
+
 	for _, name := range []string{"files", "team"} {
-		local, at, data := t.TempDir(), fmt.Sprintf("%s:%v/", name, before), randomBytes(10<<20)
+		local, at, data := t.TempDir(), fmt.Sprintf("%s:%v/", name, beforeKill), randomBytes(10<<20)
 		if err := os.WriteFile(filepath.Join(local, "é %#?&+;.bin"), data, 0o600); err != nil {
 			t.Fatal(err)
 		}
+
 		rclone("copy", local, at+"new")
 		rclone("copy", at+"new", at+"copied")
 		rclone("moveto", at+"new/é %#?&+;.bin", at+"new/moved.bin")
 		rclone("move", at+"new", at+"old") // the directory
 		got := strings.Split(rclone("lsf", "-R", "--files-only", at), "\n")
 		if slices.Sort(got); !slices.Equal(got, []string{"", "copied/é %#?&+;.bin", "old/moved.bin"}) {
-			t.Errorf("%s has %q", at, got)
+			t.Errorf("files in %s = %q, want only the copied file and old/moved.bin", at, got)
 		}
+
 		rclone("copyto", at+"old/moved.bin", filepath.Join(local, "back"))
 		if got, err := os.ReadFile(filepath.Join(local, "back")); err != nil || !bytes.Equal(got, data) {
-			t.Errorf("%s: of %d bytes, %d came back: %v", at, len(data), len(got), err)
+			t.Errorf("%s: uploaded %d bytes and downloaded %d (error %v), want identical contents",
+				at, len(data), len(got), err)
 		}
 	}
 }
 
 func usesGRPC(t *testing.T, c *programs, _ bool) {
 	if _, err := os.Stat(c.grpcurl); err != nil {
-		t.Skip("there is no grpcurl")
+		t.Skip("grpcurl is not installed")
 	}
-	// It does not use HTTPS_PROXY.
+
+	// grpcurl does not use HTTPS_PROXY, so it connects through a local TCP forwarder.
 	l, err := new(net.ListenConfig).Listen(t.Context(), "tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -366,13 +389,14 @@ func usesGRPC(t *testing.T, c *programs, _ bool) {
 				from.Close()
 				continue
 			}
-			go join(from, to)
+			go spliceConns(from, to)
 		}
 	}()
+
 	out := c.does(t, "", c.grpcurl, "-cacert", c.CAFile, "-authority", "grpc.localhost", "-H",
 		"Authorization: Bearer "+c.token(t, "grpc.localhost"), l.Addr().String(), "grpc.health.v1.Health/Check")
 	if !strings.Contains(out, "SERVING") {
-		t.Errorf("the application says %s", out)
+		t.Errorf("gRPC health check = %s, want SERVING", out)
 	}
 }
 
@@ -381,16 +405,18 @@ func usesCurl(t *testing.T, c *programs, _ bool) {
 	for _, header := range []string{"Authorization", "Proxy-Authorization"} {
 		out := c.does(t, header+": Bearer "+token, "curl", "-sS", "--fail", "-H", "@-", "https://echo.localhost/echo")
 		if !strings.Contains(out, "ana@example.com") || strings.Contains(out, token) {
-			t.Errorf("%s: the application got %s", header, out)
+			t.Errorf("token in the %s header: the application received %s, want ana's identity but not the token", header, out)
 		}
 	}
+
 	out := c.does(t, "user = \"any:"+token+"\"", "curl", "-sS", "--fail", "-K", "-", "https://echo.localhost/echo")
 	if !strings.Contains(out, "ana@example.com") {
-		t.Errorf("as password: the application got %s", out)
+		t.Errorf("token as the basic auth password: the application received %s, want ana's identity", out)
 	}
 }
 
-// servePrograms starts applications for programs behind the mesh.
+// servePrograms starts the servers that the clients use (Git, pip, gRPC, WebDAV, a container registry and
+// npm), and adds a route for each.
 func servePrograms(m *harness.DevMesh, apps string) {
 	t := m.T
 	t.Helper()
@@ -401,6 +427,7 @@ func servePrograms(m *harness.DevMesh, apps string) {
 			"allow: [{emails: [ana@example.com]}, {services: [job], paths: [/shop.git/info/, =/shop.git/git-upload-pack]}]\n"+
 			"upstreams: [{url: %q%s\n", name, url, more)
 	}
+
 	git, err := exec.CommandContext(t.Context(), "git", "--exec-path").Output()
 	if err != nil {
 		t.Fatal(err)
@@ -417,10 +444,11 @@ func servePrograms(m *harness.DevMesh, apps string) {
 			t.Fatalf("git %s failed", args)
 		}
 	}
+
 	backend := &cgi.Handler{Path: filepath.Join(strings.TrimSpace(string(git)), "git-http-backend"),
 		Env: []string{"GIT_PROJECT_ROOT=" + repositories, "GIT_HTTP_EXPORT_ALL=1"}}
 	route("git", startUpstream(m, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		r.TransferEncoding = nil // Handler refuses requests of unknown length, which git-http-backend reads to their end
+		r.TransferEncoding = nil // cgi.Handler rejects chunked requests, but git-http-backend can read them to EOF
 		backend.ServeHTTP(w, r)
 	})), "}]")
 
@@ -491,12 +519,13 @@ func startUpstream(m *harness.DevMesh, h http.Handler) string {
 	return s.URL
 }
 
-// writeWheel writes the smallest package that pip takes.
+// writeWheel writes the smallest Python wheel that pip accepts.
 func writeWheel(path string) error {
 	f, err := os.Create(path)
 	if err != nil {
 		return err
 	}
+
 	z := zip.NewWriter(f)
 	for name, text := range map[string]string{
 		"shop-1.0.dist-info/METADATA": "Metadata-Version: 2.1\nName: shop\nVersion: 1.0\n",

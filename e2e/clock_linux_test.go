@@ -14,8 +14,9 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// skewSource lets a process read from a file by how many seconds its wall clock is wrong. Writing the file
-// steps the clock while the process runs, as an administrator or a time server would.
+// skewSource is added to the time package. It makes a process read its wall clock offset, in seconds, from
+// a file. Writing the file steps the clock while the process runs, as an administrator or a time server
+// would.
 const skewSource = `package time
 
 import (
@@ -46,7 +47,7 @@ func mustEnv(name string) string {
 }
 `
 
-// clock is what the wall clocks of some processes are wrong by. It is a file, named by CLOCK_SKEW.
+// clock controls the wall clock offset of the processes whose CLOCK_SKEW variable names its file.
 type clock struct {
 	t    testing.TB
 	file string
@@ -59,11 +60,11 @@ func newClock(t testing.TB) clock {
 	return c
 }
 
-func (c clock) set(wrong time.Duration) {
+func (c clock) set(offset time.Duration) {
 	c.t.Helper()
 	f, err := os.OpenFile(c.file, os.O_CREATE|os.O_WRONLY, 0o600)
 	if err == nil {
-		_, err = f.Write(endian.LittleEndian.AppendUint64(nil, uint64(wrong/time.Second)))
+		_, err = f.Write(endian.LittleEndian.AppendUint64(nil, uint64(offset/time.Second)))
 	}
 	if err != nil {
 		c.t.Fatal(err)
@@ -73,9 +74,9 @@ func (c clock) set(wrong time.Duration) {
 
 var buildingSkewable sync.Mutex
 
-// buildSkewable builds the binary with a clock that can be wrong. The product has no such switch, and nobody
-// can set the clock of one process: so the build replaces a file of the standard library's time package by one
-// that adds a line to time.Now. The first build compiles everything anew, so it omits the cloud SDKs.
+// buildSkewable builds an iapmesh binary whose clock can be skewed. The product has no such option, and the
+// clock of a single process cannot be set, so the build overlays the standard library's time package to add
+// an offset in time.Now. The first build recompiles everything, so it omits the cloud SDKs.
 func buildSkewable(t testing.TB) string {
 	t.Helper()
 	buildingSkewable.Lock()
@@ -84,6 +85,7 @@ func buildSkewable(t testing.TB) string {
 	if _, err := os.Stat(program); err == nil {
 		return program
 	}
+
 	dir := t.TempDir()
 	root, err := exec.Command("go", "env", "GOROOT").Output()
 	if err != nil {
@@ -96,8 +98,9 @@ func buildSkewable(t testing.TB) string {
 	}
 	const now = "\tsec, nsec, mono := runtimeNow()\n"
 	if !strings.Contains(string(source), now) {
-		t.Fatalf("%s no longer has the line %q: this test must learn how time.Now works now", original, now)
+		t.Fatalf("%s no longer has the line %q: update this test for the current implementation of time.Now", original, now)
 	}
+
 	write := func(name string, data []byte) string {
 		path := filepath.Join(dir, name)
 		if err := os.WriteFile(path, data, 0o600); err != nil {
@@ -113,17 +116,18 @@ func buildSkewable(t testing.TB) string {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	build := exec.Command("go", "build", "-buildvcs=false", "-trimpath", "-overlay", write("overlay.json", overlay),
 		"-tags", "nocloud", "-o", program, "../cmd/iapmesh")
 	build.Env = append(os.Environ(), "CGO_ENABLED=0")
 	if out, err := build.CombinedOutput(); err != nil {
-		t.Fatalf("build with a clock that can be wrong: %v\n%s", err, out)
+		t.Fatalf("build the binary with a skewable clock: %v\n%s", err, out)
 	}
 	return program
 }
 
-// misleads steps the clock of a node that runs, and steps it back after a while.
-func (tr *traffic) misleads(long, wrong time.Duration, s *server) {
+// skewsClock steps the clock of a running node by offset, and steps it back after the given duration.
+func (tr *traffic) skewsClock(duration, offset time.Duration, s *server) {
 	tr.cluster.T.Helper()
 	skewed := buildSkewable(tr.cluster.T)
 	c := newClock(tr.cluster.T)
@@ -131,10 +135,12 @@ func (tr *traffic) misleads(long, wrong time.Duration, s *server) {
 	s.program, s.env = skewed, []string{"CLOCK_SKEW=" + c.file}
 	s.starts()
 	s.isReady()
-	c.set(wrong)
-	lasts(long)
+
+	c.set(offset)
+	lasts(duration)
 	c.set(0)
 	s.isReady()
+
 	s.stop()
 	s.program, s.env = "", nil
 	s.starts()

@@ -12,11 +12,12 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// TestConnectInATerminal presses Ctrl-C in a program that connect runs. The mesh is one of 0.2, whose
-// nodes do not know the question for a route's scheme.
-func TestConnectInATerminal(t *testing.T) {
+// The test presses Ctrl-C in a program that iapmesh connect runs. The mesh runs release 0.2, whose nodes do
+// not support the request for a route's scheme.
+func TestConnectKeepsTunnelOpenAfterCtrlCInTerminal(t *testing.T) {
 	t.Parallel()
 	m := harness.StartMeshOf(t, harness.Release02(t))
+
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -28,6 +29,7 @@ func TestConnectInATerminal(t *testing.T) {
 			c.Close()
 		}
 	}()
+
 	_, port, _ := net.SplitHostPort(l.Addr().String())
 	harness.WriteFile(t, m.Dir+"/tcp.yaml", fmt.Sprintf("{kind: Route, name: tcp, hosts: [echo.localhost], "+
 		"upstreams: [{url: 'tcp://%s'}], identity_providers: [dev], allow: [{authenticated: true}]}", l.Addr()))
@@ -44,6 +46,6 @@ func TestConnectInATerminal(t *testing.T) {
 	term.Awaits("Press")
 	term.Types("\x03")
 	if shown := term.Ends(7); !strings.Contains(shown, "hello after 1") {
-		t.Errorf("the terminal shows %q", shown)
+		t.Errorf("terminal output = %q, want \"hello after 1\": one SIGINT, and a tunnel that still works", shown)
 	}
 }

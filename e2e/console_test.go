@@ -22,8 +22,9 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// TestConsole is a day of an owner at the console, and the pages that users meet. axe-core checks each page in
-// both themes and at two widths. Screenshots are kept with -artifacts.
+// TestConsole walks an owner through everyday tasks in the console, and visits the pages that end users
+// see. axe-core checks the accessibility of each page in both themes and at two widths. Run with -artifacts
+// to keep the screenshots.
 func TestConsole(t *testing.T) {
 	t.Parallel()
 	b := openCheckedBrowser(t)
@@ -41,16 +42,16 @@ func TestConsole(t *testing.T) {
 	b.fillsInTheFormAs("ana")
 	b.checks("overview", "All 3 regions are serving users. No action needed.", "1 request was refused", "Live.")
 	if labels := b.script(`String(document.querySelectorAll(".chart text").length)`); labels != "7" {
-		t.Errorf("the axes of the chart have %s labels, want 3 counts and 4 times", labels)
+		t.Errorf("the chart's axes have %s labels, want 7 (3 counts and 4 times)", labels)
 	}
 
-	b.seesWhoMayOpenWhat(refused.ID)
+	b.reviewsAccess(refused.ID)
 	b.appliesAChange()
 	ana.Asks(south, m.Hosts.Billing, "/", http.StatusOK)
 	b.endsASession(bob)
 	b.handlesKeys()
-	b.provesTheAuditLog()
-	b.seesThePagesOfUsers()
+	b.searchesAndVerifiesAuditLog()
+	b.seesEndUserPages()
 	b.endsAConnection()
 	b.connectsAnMCPClient()
 	b.asksForAccess()
@@ -61,23 +62,25 @@ func TestConsole(t *testing.T) {
 	b.checks("signed-out", "You are signed out of the console")
 }
 
-func (b *checkedBrowser) seesWhoMayOpenWhat(refused string) {
+func (b *checkedBrowser) reviewsAccess(refused string) {
 	b.clicks("Applications")
 	b.checks("routes", "2 routes", "In group dev/finance", "1 healthy")
 	b.clicks("billing")
 	b.checks("route", "1 of 2 known users can access billing", "bob@example.com")
 	b.clicks("Identity providers")
 	b.checks("providers", "1 identity provider", "OpenID Connect", "Answers")
+
 	b.clicks("Applications")
 	b.does("search", chromedp.SendKeys("#q", "example"+kb.Enter))
 	b.checks("user-not-found", "Search results for", "bob@example.com")
 	b.clicks("ana@example.com")
 	b.checks("user", "ana@example.com can access 1 of 2 routes", "Administrative role: Owner", "Block user…")
+
 	b.clicks("Where they were refused, and why")
 	b.clicks("Why?")
 	b.checks("request", "ana@example.com was denied access to billing", "the same decision", refused)
 	if copied := b.copies(); copied != refused {
-		b.t.Errorf("the button copies %q, want %q", copied, refused)
+		b.t.Errorf("the copy button copied %q, want the request ID %q", copied, refused)
 	}
 }
 
@@ -94,9 +97,11 @@ func (b *checkedBrowser) appliesAChange() {
 		b.does("choose the file", chromedp.SetUploadFiles("#file", []string{file}))
 		b.clicks("Preview access changes")
 	}
+
 	b.clicks("Applications")
 	upload("kind: Route\nname: billing\nhots: [billing.localhost]\n")
 	b.checks("change-refused", "Nothing was changed.", "hots")
+
 	upload(strings.Replace(string(text), "- {groups: [dev/finance]}", "- {groups: [dev/engineering]}", 1))
 	b.checks("change", "Who gains", "ana@example.com", "Who loses", "bob@example.com")
 	b.does("say why", chromedp.SendKeys("#reason", "engineering takes over"+kb.Enter))
@@ -108,11 +113,13 @@ func (b *checkedBrowser) endsASession(bob *harness.Person) {
 	b.clicks("Users")
 	b.clicks("Sessions")
 	b.checks("sessions", "2 users are signed in", "Live.")
+
 	b.mesh.Person("mallory").SignsIn(west, b.mesh.Hosts.Echo)
 	b.reads("3 users are signed in", "Show 1 new session")
 	if rows := b.script(`String(document.querySelectorAll("tbody tr").length)`); rows != "2" {
-		b.t.Errorf("%s rows: a new one must wait behind its button", rows)
+		b.t.Errorf("session table has %s rows, want 2: a new session must stay hidden until its button is pressed", rows)
 	}
+
 	b.clicks("End session of bob@example.com")
 	b.reads("The change is in force on 3 of 3 nodes")
 	bob.Asks(b.mesh.In("us-east"), b.mesh.Hosts.Billing, "/", http.StatusUnauthorized)
@@ -131,13 +138,15 @@ func (b *checkedBrowser) handlesKeys() {
 	b.clicks("Rotate the keys of 3 proxies now")
 	b.checks("session-keys", "3 of 3 proxies sign with the newest key")
 	if b.mesh.Run("get", "session-keys") == before {
-		b.t.Error("the session keys are the same as before")
+		b.t.Error("session keys are unchanged after the rotation, want new keys")
 	}
+
 	b.clicks("Keys")
 	b.clicks("bootstrap")
 	b.checks("key", "Nodes by region", "1 of 1 responding", "us-east-1", "allowed")
 	b.clicks("Revoke this key permanently…")
 	b.checks("key-revoke", "Revoke the key bootstrap permanently?", "The mesh would refuse this.")
+
 	b.clicks("Keys")
 	b.clicks("edge")
 	b.clicks("Revoke this key permanently…")
@@ -150,7 +159,7 @@ func (b *checkedBrowser) handlesKeys() {
 // watchesAKeyChange keeps a key's page open while the CLI rotates the key and then revokes it.
 func (b *checkedBrowser) watchesAKeyChange() {
 	b.mesh.Run("issue", "key", "--name", "spare", "--grant", "proxy", "--key-out", "spare.key")
-	harness.Eventually(b.t, pageWithin, "the console knows the key", func() error {
+	harness.Eventually(b.t, pageWithin, "the console shows the new key", func() error {
 		b.visits(b.mesh.In("eu-west").Console + "/keys/spare")
 		return harness.Contains(b.script("document.body.innerText"), "never been rotated")
 	})
@@ -162,10 +171,11 @@ func (b *checkedBrowser) watchesAKeyChange() {
 	b.reads("spare revoked", "The revocation is in force on 3 of 3 nodes")
 }
 
-func (b *checkedBrowser) provesTheAuditLog() {
+func (b *checkedBrowser) searchesAndVerifiesAuditLog() {
 	b.clicks("Audit")
 	b.checks("audit", "entries in the last hour", "Live.")
-	b.readsTimesInTheOwnZone()
+	b.readsTimesInLocalZone()
+
 	b.does("search", chromedp.SendKeys("#q", "/later"+kb.Enter))
 	b.checks("audit-nothing", "No entries for “/later”", "Live.")
 	ana := b.mesh.Person("ana")
@@ -173,18 +183,20 @@ func (b *checkedBrowser) provesTheAuditLog() {
 	ana.Asks(b.mesh.In("us-east"), b.mesh.Hosts.Echo, "/later", http.StatusOK)
 	b.clicks("Show 1 new entry")
 	b.reads("GET echo.localhost/later")
-	b.searchesDays()
+
+	b.searchesByDate()
 	b.clicks("Check the whole log")
 	b.clicks("Check the whole log now")
 	b.checks("proof", "No tampering or gaps found in", "ap-south-1")
 }
 
-func (b *checkedBrowser) seesThePagesOfUsers() {
+func (b *checkedBrowser) seesEndUserPages() {
 	west := b.mesh.In("eu-west")
-	original, err := os.ReadFile(b.mesh.MeshYAML) // billing is for finance again
+	original, err := os.ReadFile(b.mesh.MeshYAML) // The original file restricts billing to finance again.
 	if err != nil {
 		b.t.Fatal(err)
 	}
+
 	const image = `'<svg xmlns="http://www.w3.org/2000/svg" width="9" height="9"><circle r="9"/></svg>'`
 	branded := filepath.Join(b.t.TempDir(), "mesh.yaml")
 	harness.WriteFile(b.t, branded, strings.NewReplacer(
@@ -195,14 +207,16 @@ func (b *checkedBrowser) seesThePagesOfUsers() {
 {kind: Route, name: tunnel, hosts: [tunnel.localhost], identity_providers: [dev],
  upstreams: [{url: "tcp://`+west.Proxy+`"}], allow: [{authenticated: true}]}`)
 	b.mesh.Run("apply", "-f", branded, "--wait")
+
 	b.clicks("Your applications")
 	b.checks("portal", "Example Company", "Echo", "iapmesh connect tunnel.localhost:")
 	if drawn := b.script(`String([...document.images].filter(i => i.naturalWidth > 0).length)`); drawn != "2" {
-		b.t.Errorf("%s images are drawn, want the logo and an icon", drawn)
+		b.t.Errorf("the portal displays %s images, want 2 (the logo and an icon)", drawn)
 	}
 	if copied := b.copies(); !strings.HasPrefix(copied, "iapmesh login auth.localhost:") {
-		b.t.Errorf("the button copies %q", copied)
+		b.t.Errorf("the copy button copied %q, want an iapmesh login command for auth.localhost", copied)
 	}
+
 	b.visits(west.URL(b.mesh.Hosts.SignIn, "/.iapmesh/routes?q=nothing"))
 	b.does("search", chromedp.SetValue("#q", "bill"), chromedp.SendKeys("#q", kb.End+"ing"+kb.Enter))
 	b.checks("portal-why", "finance-systems@example.com")
@@ -210,8 +224,9 @@ func (b *checkedBrowser) seesThePagesOfUsers() {
 	b.checks("denied", "finance-systems@example.com", "Example Company")
 	b.seesTheLogo()
 	if copied := b.copies(); len(copied) != 32 {
-		b.t.Errorf("the button copies %q, want a request ID", copied)
+		b.t.Errorf("the copy button copied %q, want a 32-character request ID", copied)
 	}
+
 	b.visits(west.URL(b.mesh.Hosts.Billing, "/.iapmesh/sign_out"))
 	b.checks("sign-out", "Sign out?")
 	b.seesTheLogo()
@@ -222,7 +237,8 @@ func (b *checkedBrowser) seesThePagesOfUsers() {
 	b.seesTheLogo()
 }
 
-// connectsAnMCPClient finds the sample server in the portal, and answers a client on this computer.
+// connectsAnMCPClient finds the sample MCP server in the portal, and first denies and then grants consent
+// to a local OAuth client.
 func (b *checkedBrowser) connectsAnMCPClient() {
 	west := b.mesh.In("eu-west")
 	b.mesh.Run("apply", "-f", "mcp.yaml", "--wait")
@@ -240,37 +256,42 @@ func (b *checkedBrowser) connectsAnMCPClient() {
 	defer callback.Close()
 	client.RedirectURL = callback.URL + "/callback"
 	start := client.AuthCodeURL("s", oauth2.S256ChallengeOption(verifier), oauth2.SetAuthURLParam("resource", address))
+
 	b.visits(start)
 	b.checks("consent", "Allow access to Tools?", "ana@example.com", callback.Listener.Addr().String())
 	b.clicks("Deny")
 	b.reads("error=access_denied.")
+
 	b.visits(start)
 	b.clicks("Allow")
 	b.arrives(client.RedirectURL)
 	code := b.script(`new URLSearchParams(location.search).get("code") ?? ""`)
 	ctx := context.WithValue(b.t.Context(), oauth2.HTTPClient, b.mesh.Person("ana").API)
 	if _, err := client.Exchange(ctx, code, oauth2.VerifierOption(verifier)); err != nil {
-		b.t.Errorf("the code that the browser brought: %v", err)
+		b.t.Errorf("exchange the authorization code from the browser: %v", err)
 	}
 }
 
-// seesNodesFail watches the overview while one control node is lost, and then the quorum.
+// seesNodesFail watches the console while the mesh loses one control node, and then loses quorum.
 func (b *checkedBrowser) seesNodesFail() {
 	b.visits(b.mesh.In("eu-west").Console + "/")
 	b.reads("No action needed.", "Live.")
+
 	b.mesh.In("ap-south").Kill()
 	b.checks("overview-problem", "2 of 3 regions are serving users", "No other proxy serves ap-south", "What to do:")
 	b.clicks("Show ap-south-1")
 	b.checks("node", "ap-south-1 no response", "ap-south-1 has not responded", "If one more control node stops")
 	b.clicks("Quarantine, remove or revoke it…")
 	b.checks("node-stop", "Stop ap-south-1?", "Revoke ap-south-1 permanently")
+
 	b.clicks("Users")
 	b.clicks("Connections")
 	b.checks("connections-incomplete", "This list is incomplete", "ap-south-1", "It cannot be reached")
-	harness.Eventually(b.t, harness.DoneWithin, "a missing recording names the silent proxy", func() error {
+	harness.Eventually(b.t, harness.DoneWithin, "the page for a missing recording names the unresponsive proxy", func() error {
 		b.visits(b.mesh.In("eu-west").Console + "/requests/0123456789/recording")
 		return harness.Contains(b.script("document.body.innerText"), "No response from ap-south-1")
 	})
+
 	b.clicks("Open the overview")
 	b.reads("Live.")
 	b.mesh.In("us-east").Kill()
@@ -279,11 +300,11 @@ func (b *checkedBrowser) seesNodesFail() {
 	b.reads("This page shows data from", "In group dev/finance")
 }
 
-// checkedBrowser is a browser that checks pages.
+// checkedBrowser is a browser that also checks the accessibility and layout of pages.
 type checkedBrowser struct {
 	*browser
-	path string // of the program
-	axe  string // the script
+	path string // path of the Chromium binary
+	axe  string // source of the axe-core script
 }
 
 func openCheckedBrowser(t *testing.T) *checkedBrowser {
@@ -301,11 +322,11 @@ func openCheckedBrowserAt(t *testing.T, m *harness.DevMesh) *checkedBrowser {
 	if err != nil {
 		harness.Lacks(t, "axe-core, which make e2e installs with npm")
 	}
-	return (&checkedBrowser{&browser{t: t, mesh: m}, path, string(axe)}).beside()
+	return (&checkedBrowser{&browser{t: t, mesh: m}, path, string(axe)}).opensAnotherBrowser()
 }
 
-// beside starts another browser, for another person.
-func (b *checkedBrowser) beside() *checkedBrowser {
+// opensAnotherBrowser starts a separate browser, with its own cookies, for another user.
+func (b *checkedBrowser) opensAnotherBrowser() *checkedBrowser {
 	b.t.Helper()
 	other := &checkedBrowser{openBrowser(b.t, b.mesh, b.path), b.path, b.axe}
 	_, err := chromedp.Call(other.ctx, cdppage.AddScriptToEvaluateOnNewDocument, cdppage.AddScriptToEvaluateOnNewDocumentParams{
@@ -314,7 +335,7 @@ func (b *checkedBrowser) beside() *checkedBrowser {
 			addEventListener("error", e => blocked.push("a script fails: " + e.message))`})
 	if err == nil {
 		_, err = chromedp.Call(other.ctx, emulation.SetTimezoneOverride,
-			emulation.SetTimezoneOverrideParams{TimezoneID: readersZone})
+			emulation.SetTimezoneOverrideParams{TimezoneID: browserTimeZone})
 	}
 	if err != nil {
 		b.t.Fatal(err)
@@ -335,7 +356,8 @@ func (b *checkedBrowser) fillsInTheFormAs(name string) {
 		chromedp.SendKeys(`input[name="password"]`, user.Password+kb.Enter))
 }
 
-// clicks uses the first link or button whose text begins so, with the keyboard, and waits for the next page.
+// clicks activates, by keyboard, the first link or button whose text equals or starts with text, and waits
+// for the next page.
 func (b *checkedBrowser) clicks(text string) {
 	b.t.Helper()
 	ask := func(what, script string) {
@@ -350,6 +372,7 @@ func (b *checkedBrowser) clicks(text string) {
 			return err
 		})
 	}
+
 	ask("a link or a button says "+text, fmt.Sprintf(`(all => {
 		const one = all.find(e => e.textContent == %[1]q) ?? all.find(e => e.textContent.startsWith(%[1]q))
 		one?.focus()
@@ -368,8 +391,8 @@ func (b *checkedBrowser) copies() string {
 	return b.script(`window.copied ?? ""`)
 }
 
-// findings lists what is wrong with the page: by WCAG 2.2 A and AA and axe-core's best practices, what the
-// page's own policy has blocked, and if it is wider than the window.
+// findings is a script that lists the page's problems, including violations of WCAG 2.2 A and AA and of
+// axe-core's best practices, anything that the Content Security Policy blocked, and horizontal overflow.
 const findings = `axe.run({runOnly: ["wcag2a", "wcag2aa", "wcag21a", "wcag21aa", "wcag22aa", "best-practice"],
 	resultTypes: ["violations"], preload: false}).then(r => [
 		...r.violations.flatMap(v => v.nodes.map(n => v.id + ": " + n.html.slice(0, 200) + "\n" + n.failureSummary)),
@@ -383,18 +406,21 @@ const findings = `axe.run({runOnly: ["wcag2a", "wcag2aa", "wcag21a", "wcag21aa",
 		...document.documentElement.outerHTML.includes("\ue000") ? ["the mark of a time is left"] : [],
 	].join("\n"))`
 
-// checks waits until the page has these words, and checks it in each look.
+// checks waits until the page contains the given texts, and then checks its accessibility and layout at
+// each width and in each theme.
 func (b *checkedBrowser) checks(name string, words ...string) {
 	b.t.Helper()
 	b.reads(words...)
 	b.script(b.axe + `; ""`)
-	// axe-core must not see half of one state of a live page, and half of the next.
+	// Pause live updates, so that axe-core does not see the page change halfway through a check.
 	b.script(`typeof stream == "object" && stream.close(); ""`)
 	defer b.script(`typeof listen == "function" && listen(); ""`)
+
 	b.does("resize", chromedp.EmulateViewport(360, 900))
 	if b.script(`String(document.documentElement.scrollWidth > innerWidth)`) != "false" {
-		b.t.Errorf("%s scrolls sideways at 360 px", name)
+		b.t.Errorf("page %s scrolls horizontally at 360 px, want it to fit", name)
 	}
+
 	for _, width := range []int64{390, 1280} {
 		b.does("resize", chromedp.EmulateViewport(width, 900))
 		for _, theme := range []string{"dark", "light"} {
@@ -405,14 +431,14 @@ func (b *checkedBrowser) checks(name string, words ...string) {
 				b.t.Fatal(err)
 			}
 			if found := b.script(findings); found != "" {
-				b.t.Errorf("%s:\n%s", look, found)
+				b.t.Errorf("page %s has accessibility or layout problems:\n%s", look, found)
 			}
 			b.wholeShot(look)
 		}
 	}
 }
 
-// wholeShot takes time, so it is only for those who keep the pictures.
+// wholeShot saves a full-page screenshot. That is slow, so it only does so with -artifacts.
 func (b *checkedBrowser) wholeShot(name string) {
 	b.t.Helper()
 	if keep := flag.Lookup("test.artifacts"); keep == nil || keep.Value.String() != "true" {
@@ -423,6 +449,6 @@ func (b *checkedBrowser) wholeShot(name string) {
 		err = os.WriteFile(filepath.Join(b.dir, name+".png"), png, 0o644)
 	}
 	if err != nil {
-		b.t.Errorf("picture of %s: %v", name, err)
+		b.t.Errorf("take screenshot %s: %v", name, err)
 	}
 }

@@ -21,16 +21,16 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev/ca"
 )
 
-// databaseStory is what the stories of PostgreSQL and MySQL share. Their route is called orders.
+// databaseStory is the fixture shared by the PostgreSQL and MySQL scenarios. Their route is named orders.
 type databaseStory struct {
 	t         testing.TB
 	mesh      *harness.DevMesh
-	programs  string // of the server, and of the users
-	dir       string // of the server
+	programs  string // directory of the server and client binaries
+	dir       string // the server's working directory
 	port      string
-	password  string // of both accounts
+	password  string // password of both database accounts
 	ca        string
-	cert, key string // files
+	cert, key string // paths of the server's certificate and key
 }
 
 const databaseHost = "db.localhost"
@@ -40,12 +40,13 @@ func newDatabaseStory(t testing.TB, programs string) *databaseStory {
 	s := &databaseStory{t: t, programs: programs, port: harness.FreePort(t), password: rand.Text()}
 	authority, err := ca.Open(t.TempDir(), "127.0.0.0/8")
 	if err == nil {
-		s.dir, err = os.MkdirTemp("", "iapmesh-database-") // the server cannot enter that of the test
+		s.dir, err = os.MkdirTemp("", "iapmesh-database-") // the server's user cannot access t.TempDir
 	}
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { os.RemoveAll(s.dir) })
+
 	s.ca = string(authority.CertPEM())
 	if s.cert, s.key, err = authority.WriteLeaf(s.dir, "db", "127.0.0.1"); err != nil {
 		t.Fatal(err)
@@ -53,19 +54,22 @@ func newDatabaseStory(t testing.TB, programs string) *databaseStory {
 	return s
 }
 
-// runsServer starts one as the user nobody, who gets the files in dir. A signal ends it with the test.
+// runsServer starts a database server as the user nobody, who becomes the owner of the files in s.dir. When
+// the test finishes, it stops the server with the given signal.
 func (s *databaseStory) runsServer(server *exec.Cmd, end syscall.Signal) {
 	s.t.Helper()
 	owner, err := accounts.Lookup("nobody")
 	if err != nil {
 		harness.Lacks(s.t, "the user nobody")
 	}
+
 	uid, err1 := strconv.Atoi(owner.Uid)
 	gid, err2 := strconv.Atoi(owner.Gid)
 	files, err := filepath.Glob(s.dir + "/*")
 	for _, name := range append(files, s.dir) {
 		err = errors.Join(err, os.Chown(name, uid, gid))
 	}
+
 	out := &harness.Output{}
 	server.Dir, server.Stdout, server.Stderr = s.dir, out, out
 	server.SysProcAttr = &syscall.SysProcAttr{
@@ -74,21 +78,22 @@ func (s *databaseStory) runsServer(server *exec.Cmd, end syscall.Signal) {
 	if err := errors.Join(err, err1, err2, server.Start()); err != nil {
 		s.t.Fatal(err)
 	}
+
 	s.t.Cleanup(func() {
 		_ = server.Process.Signal(end)
 		if err := server.Wait(); s.t.Failed() {
-			s.t.Logf("the database ended with %v, after\n%s", err, harness.Tail(out.String(), 30))
+			s.t.Logf("the database server exited with %v; last output:\n%s", err, harness.Tail(out.String(), 30))
 		}
 	})
 }
 
-// databaseUser is a user who has signed in on the command line.
+// databaseUser is a user who has signed in with the CLI.
 type databaseUser struct {
 	db     *databaseStory
 	person *harness.Person
 	home   string
 	env    []string
-	flags  []string // of connect with a program
+	flags  []string // extra flags for iapmesh connect when it runs a program
 }
 
 func (s *databaseStory) signsIn(name string, env ...string) *databaseUser {
@@ -100,7 +105,7 @@ func (s *databaseStory) signsIn(name string, env ...string) *databaseUser {
 	return u
 }
 
-// command is a script that runs under iapmesh connect.
+// command returns a command that runs a shell script under iapmesh connect.
 func (u *databaseUser) command(host, script string) *exec.Cmd {
 	args := slices.Concat([]string{"connect", host + ":" + u.db.port}, u.flags, []string{"--", "bash", "-eo", "pipefail", "-c", script})
 	cmd := exec.CommandContext(u.db.t.Context(), harness.Binary(u.db.t), args...)
@@ -108,24 +113,24 @@ func (u *databaseUser) command(host, script string) *exec.Cmd {
 	return cmd
 }
 
-// prints runs a script, and compares its standard output.
+// prints runs a script and checks that its standard output equals want.
 func (u *databaseUser) prints(script, want string) {
 	u.db.t.Helper()
 	cmd, stderr := u.command(databaseHost, script), &bytes.Buffer{}
 	cmd.Stderr = stderr
 	if out, err := cmd.Output(); err != nil || strings.TrimSpace(string(out)) != want {
-		u.db.t.Errorf("%s: %v, %q, want %q\n%s", script, err, out, want, stderr)
+		u.db.t.Errorf("script %s: error %v, output %q; want success and %q\n%s", script, err, out, want, stderr)
 	}
 }
 
 func (u *databaseUser) isRefused(host, script, why string) {
 	u.db.t.Helper()
 	if out, err := u.command(host, script).CombinedOutput(); err == nil || !regexp.MustCompile(why).Match(out) {
-		u.db.t.Errorf("%s: %v, %q, want a failure with %q", script, err, out, why)
+		u.db.t.Errorf("script %s: error %v, output %q; want a failure that matches %q", script, err, out, why)
 	}
 }
 
-// opensPort runs iapmesh connect --listen, and waits until what that prints matches a pattern.
+// opensPort runs iapmesh connect --listen and waits until its output matches a pattern.
 func (u *databaseUser) opensPort(host, pattern string) (_ *os.Process, port string, match []string) {
 	u.db.t.Helper()
 	port, out := harness.FreePort(u.db.t), &harness.Output{}
@@ -135,7 +140,8 @@ func (u *databaseUser) opensPort(host, pattern string) (_ *os.Process, port stri
 		u.db.t.Fatal(err)
 	}
 	u.db.t.Cleanup(func() { _ = cmd.Wait() })
-	harness.Eventually(u.db.t, harness.ReadyWithin, "connect listens", func() error {
+
+	harness.Eventually(u.db.t, harness.ReadyWithin, "iapmesh connect is listening", func() error {
 		match = regexp.MustCompile(pattern).FindStringSubmatch(out.String())
 		if match == nil {
 			return errors.New(out.String())
@@ -145,16 +151,18 @@ func (u *databaseUser) opensPort(host, pattern string) (_ *os.Process, port stri
 	return cmd.Process, port, match
 }
 
-// hasRecorded waits for events of a user. Each pattern must match one: its details as name=value, sorted, with
-// spaces between them. It returns the request id of the first.
+// hasRecorded waits until each pattern matches one of the user's audit events. An event is formatted as its
+// details in name=value form, sorted and separated by spaces. It returns the request ID of the event that
+// matches the first pattern.
 func (u *databaseUser) hasRecorded(patterns ...string) (id string) {
 	u.db.t.Helper()
 	harness.Eventually(u.db.t, harness.DoneWithin, "the statements are in the audit log", func() error {
 		out, err := u.db.mesh.Try("audit", "query", "--kind", "event", "--route", "orders", "--user", u.person.Username,
 			"--limit", "0", "-o", "json")
 		if strings.Contains(out, u.db.password) || strings.Contains(out, "top-secret") {
-			u.db.t.Fatal("the audit log has a secret")
+			u.db.t.Fatal("the audit log contains the database password or a secret value, want both redacted")
 		}
+
 		var lines, ids []string
 		for line := range strings.Lines(out) {
 			var r struct {
@@ -171,6 +179,7 @@ func (u *databaseUser) hasRecorded(patterns ...string) (id string) {
 			slices.Sort(details)
 			lines, ids = append(lines, strings.Join(details, " ")), append(ids, r.Record.RequestID)
 		}
+
 		for _, pattern := range slices.Backward(patterns) {
 			i := slices.IndexFunc(lines, regexp.MustCompile(pattern).MatchString)
 			if i < 0 {

@@ -17,7 +17,8 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// putBehindBalancer starts HAProxy in front of this server and another one, and returns the route for that.
+// putBehindBalancer starts HAProxy in front of this server and another one, and returns the route rewritten
+// to point at HAProxy.
 func (s *databaseStory) putBehindBalancer(other *databaseStory, route, algorithm string) string {
 	s.t.Helper()
 	front := harness.FreePort(s.t)
@@ -62,7 +63,7 @@ func TestMySQLInteropBehindBalancer(t *testing.T) {
 			db := openMySQL(t, "reader:"+password[1]+"@tcp(127.0.0.1:"+port+")/")
 			victim, id, at, bystander := connectsWithTwin(t, db, servers, s.password)
 
-			// Of two open connections, one is at each server.
+			// The balancer sends the two connections to different servers, so KILL QUERY is tried from both.
 			for _, sender := range []*sql.Conn{connectMySQL(t, db), connectMySQL(t, db)} {
 				ended := make(chan error, 1)
 				go func() {
@@ -88,7 +89,7 @@ func TestMySQLInteropBehindBalancer(t *testing.T) {
 			leave()
 			at.awaitEndless(0)
 			if err := bystander.PingContext(t.Context()); err != nil {
-				t.Errorf("the connection with the same id at the other server: %v", err)
+				t.Errorf("ping the connection that has the same ID on the other server: %v; want it unaffected", err)
 			}
 		})
 	}
@@ -106,7 +107,7 @@ func openMySQL(t *testing.T, to string) *sql.DB {
 
 func connectMySQL(t *testing.T, db *sql.DB) (conn *sql.Conn) {
 	t.Helper()
-	harness.Eventually(t, harness.ReadyWithin, "the database takes a connection", func() (err error) {
+	harness.Eventually(t, harness.ReadyWithin, "the database accepts a connection", func() (err error) {
 		conn, err = db.Conn(t.Context())
 		return err
 	})
@@ -114,8 +115,8 @@ func connectMySQL(t *testing.T, db *sql.DB) (conn *sql.Conn) {
 	return conn
 }
 
-// connectsWithTwin returns a connection through the mesh with its id and its server, and a direct connection of
-// the same account that has the same id at the other server.
+// connectsWithTwin returns a connection through the mesh, its connection ID and its server. It also returns
+// a direct connection to the other server that has the same account and the same ID.
 func connectsWithTwin(
 	t *testing.T, db *sql.DB, servers map[string]*mysqlStory, password string,
 ) (conn *sql.Conn, id int, at *mysqlStory, twin *sql.Conn) {
@@ -127,7 +128,7 @@ func connectsWithTwin(
 		return id, port
 	}
 
-	for range 10 { // the other server may be past the id already
+	for range 10 { // Retry, because the other server may already be past that ID.
 		conn = connectMySQL(t, db)
 		id, port := identify(conn)
 		for otherPort := range servers {
@@ -144,7 +145,7 @@ func connectsWithTwin(
 			}
 		}
 	}
-	t.Fatal("no id is free at both servers")
+	t.Fatal("could not get the same connection ID on both servers in 10 attempts")
 	return nil, 0, nil, nil
 }
 
@@ -169,7 +170,7 @@ func TestPostgresInteropBehindBalancer(t *testing.T) {
 
 	_, to := s.ana.listens()
 	var conn *pgx.Conn
-	harness.Eventually(t, harness.ReadyWithin, "the balancer takes a connection", func() (err error) {
+	harness.Eventually(t, harness.ReadyWithin, "the load balancer accepts a connection", func() (err error) {
 		conn, err = pgx.Connect(t.Context(), to+" user=reader")
 		return err
 	})
@@ -194,7 +195,7 @@ func TestPostgresInteropBehindBalancer(t *testing.T) {
 	}
 	servers[port].awaitSleepers(0)
 	if refused, _ := errors.AsType[*pgconn.PgError](<-ended); refused == nil || refused.Code != "57014" {
-		t.Errorf("the statement ends with %v", refused)
+		t.Errorf("the canceled statement failed with %v, want SQLSTATE 57014", refused)
 	}
 	s.ana.hasRecorded(`event=cancel_request `, `event=cancel piece=\d+ process=\d+`)
 

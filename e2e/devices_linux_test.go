@@ -22,13 +22,14 @@ import (
 )
 
 const (
-	confirm = "Verify your identity"
-	// A step-up must lead back to all of an address.
+	verifyIdentityButton = "Verify your identity"
+	// A step-up must return to the full URL, including its query and fragment.
 	queryAndFragment = "?tab=a%20b#/view/1?c=(d)"
 )
 
-// TestDeviceInChromium follows what `iapmesh dev` prints. It is the short form of TestDeviceInterop.
-// Then administrators sign in to the same mesh, first without and then with a device.
+// TestDeviceInChromium follows the device instructions that `iapmesh dev` prints. It is the short form of
+// TestDeviceInterop. Administrators then sign in to the same mesh, first without and then with a managed
+// device.
 func TestDeviceInChromium(t *testing.T) {
 	t.Parallel()
 	program(t, "chromium", "debian")
@@ -36,11 +37,13 @@ func TestDeviceInChromium(t *testing.T) {
 	west := m.In("eu-west")
 	m.Run("apply", "-f", "devices.yaml", "--wait")
 	deviceURL := "https://" + m.Hosts.SignIn + ":" + portAfter(t, west.Proxy, 20)
+
 	l := startChromium(t, m, enrolment{deviceURL, "iapmesh development MDM", filepath.Join(m.Dir, "laptop.p12")})
 	l.stepsUp(west.URL(m.Hosts.Echo, ""))
 	terminal := l.signsInACommandLine(west.URL(m.Hosts.Echo, ""), "laptops/dev-laptop")
 	terminal.asks(m.In("us-east").URL(m.Hosts.Echo, "/strong/device"), http.StatusOK)
-	harness.Eventually(t, harness.DoneWithin, "doctor has no finding, and so no warning", func() error {
+
+	harness.Eventually(t, harness.DoneWithin, "doctor reports no findings and confirms device_url", func() error {
 		out, err := m.Try("doctor", "-o", "wide")
 		if err != nil || !strings.Contains(out, "OK: device_url "+deviceURL) {
 			return errors.Join(err, errors.New(out))
@@ -56,13 +59,13 @@ func TestDeviceInChromium(t *testing.T) {
 // The hosts of TestDeviceInterop. Only a wildcard in the nodes' certificate covers deviceHost.
 const (
 	deviceHost  = "device.corp.localhost"
-	laptopsHost = "laptops.corp.localhost" // only for devices
-	mixedHost   = "mixed.corp.localhost"   // as the sample of the development mesh
-	nginxHost   = "nginx.corp.localhost"   // the same, but nginx forwards
+	laptopsHost = "laptops.corp.localhost" // allows only managed devices
+	mixedHost   = "mixed.corp.localhost"   // has the same rules as the development mesh's sample
+	nginxHost   = "nginx.corp.localhost"   // like mixedHost, but behind nginx
 )
 
-// TestDeviceInterop has real browsers show a certificate from OpenSSL. HAProxy passes TCP on one port, and
-// nginx is the ingress of one application.
+// TestDeviceInterop has real browsers present a device certificate that OpenSSL issued. HAProxy passes TCP
+// through on a single port, and nginx is the ingress for one application.
 func TestDeviceInterop(t *testing.T) {
 	if os.Getenv("IAPMESH_APPS") == "" {
 		t.Skip("make e2e-apps runs this test")
@@ -70,6 +73,7 @@ func TestDeviceInterop(t *testing.T) {
 	c := startDeviceMesh(t)
 	t.Run("only the device host asks for a certificate", c.asksForCertificates)
 	t.Run("nginx gives the status of a refusal", c.refusesByNginx)
+
 	for _, b := range []struct {
 		name  string
 		start func(*testing.T, *harness.DevMesh, enrolment) *laptop
@@ -80,8 +84,9 @@ func TestDeviceInterop(t *testing.T) {
 			l.visits(origin + "/hello" + queryAndFragment)
 			l.signsIn()
 			l.isServedAt(origin + "/hello" + queryAndFragment)
+
 			before := c.misdirected()
-			l.visits(c.deviceURL) // on the connection to the application, which is still open
+			l.visits(c.deviceURL) // reuses the connection to the application, which is still open
 			l.reads("This is a managed device", "laptops/C02XK1")
 			harness.Eventually(t, harness.DoneWithin, "the node has counted a 421", func() error {
 				if c.misdirected() == before {
@@ -93,20 +98,22 @@ func TestDeviceInterop(t *testing.T) {
 			here := l.signsInACommandLine(origin, "laptops/C02XK1")
 			here.asks(origin+"/hello", http.StatusOK)
 			if out, err := here.connects(c.application); err != nil || !strings.HasPrefix(out, "HTTP/1.") {
-				t.Errorf("connect on the device: %q, %v", out, err)
+				t.Errorf("iapmesh connect on the managed device: output %q, error %v; want an HTTP response", out, err)
 			}
+
 			elsewhere := l.pastesTheCode(origin)
 			elsewhere.asks(origin+"/hello", http.StatusForbidden)
 			out, err := elsewhere.connects(c.application)
 			if err == nil || !strings.Contains(out, "--step-up device=laptops") {
-				t.Errorf("connect on another computer: %q, %v", out, err)
+				t.Errorf("iapmesh connect on another computer: output %q, error %v; want a failure that suggests --step-up device=laptops",
+					out, err)
 			}
 		})
 		t.Run(b.name+"/unmanaged", func(t *testing.T) {
 			l := b.start(t, c.DevMesh, other)
 			l.visits(c.balancer.URL(laptopsHost, "/hello"))
 			l.signsIn()
-			l.presses(confirm, "a managed device")
+			l.presses(verifyIdentityButton, "a managed device")
 			l.presses("Try again", "This is not a managed device")
 			l.reads("This is not a managed device")
 			l.visits(c.balancer.URL(mixedHost, "/strong/open"))
@@ -121,23 +128,25 @@ func TestDeviceInterop(t *testing.T) {
 	}
 }
 
-// stepsUp signs in, and then brings what each path of the sample demands.
+// stepsUp signs in, and then completes the step-up that each path of the sample requires.
 func (l *laptop) stepsUp(origin string) {
 	l.t.Helper()
 	device := origin + "/strong/device" + queryAndFragment
 	l.visits(device)
 	l.signsIn()
-	l.presses(confirm, "requires a managed device")
+	l.presses(verifyIdentityButton, "requires a managed device")
 	l.isServedAt(device)
+
 	for _, step := range []struct{ path, needs string }{
 		{"/strong/mfa", "requires recent MFA"}, {"/strong/passkey", "such as a passkey"},
 	} {
 		l.visits(origin + step.path + queryAndFragment)
-		l.presses(confirm, step.needs)
+		l.presses(verifyIdentityButton, step.needs)
 		l.signsIn()
 		l.isServedAt(origin + step.path + queryAndFragment)
 	}
-	l.visits(device) // the later sign-ins have checked the device, too
+
+	l.visits(device) // The later sign-ins verified the device too, so no further step-up is needed.
 	l.isServedAt(device)
 }
 
@@ -148,7 +157,8 @@ type userTerminal struct {
 	host string // with its port
 }
 
-// logsIn runs `iapmesh login`. inBrowser gets the address that it prints, and returns what to enter.
+// logsIn runs `iapmesh login`. inBrowser receives the URL that the command prints, and returns the code to
+// enter, if any.
 func (l *laptop) logsIn(origin string, flags []string, inBrowser func(address string) string) *userTerminal {
 	l.t.Helper()
 	u := newUserTerminal(l.t, l.mesh, origin)
@@ -159,17 +169,19 @@ func (l *laptop) logsIn(origin string, flags []string, inBrowser func(address st
 func newUserTerminal(t *testing.T, m *harness.DevMesh, origin string) *userTerminal {
 	u := &userTerminal{CommandLine: harness.NewCommandLine(t, m.Dir, t.TempDir()), mesh: m,
 		host: strings.TrimPrefix(origin, "https://")}
-	u.Env = append(u.Env, "SSL_CERT_FILE="+m.CAFile, "PATH=") // it finds no browser to open
+	u.Env = append(u.Env, "SSL_CERT_FILE="+m.CAFile, "PATH=") // with an empty PATH, the CLI cannot open a browser
 	return u
 }
 
-// runsWithBrowser runs a command that prints an address, and enters what inBrowser returns for it.
+// runsWithBrowser runs a command that prints a URL, passes the URL to inBrowser, and types the code that
+// inBrowser returns, if any.
 func (u *userTerminal) runsWithBrowser(args []string, inBrowser func(address string) string) {
 	u.T.Helper()
 	ctx, cancel := context.WithTimeout(u.T.Context(), 3*pageWithin)
 	defer cancel()
 	cmd := exec.CommandContext(ctx, harness.Binary(u.T), args...)
 	cmd.Env = u.Env
+
 	keys, err := cmd.StdinPipe()
 	if err != nil {
 		u.T.Fatal(err)
@@ -181,19 +193,22 @@ func (u *userTerminal) runsWithBrowser(args []string, inBrowser func(address str
 	if err != nil {
 		u.T.Fatal(err)
 	}
+
 	lines := bufio.NewScanner(screen)
 	for lines.Scan() && !strings.Contains(lines.Text(), "https://") {
 	}
 	if code := inBrowser(strings.TrimSpace(lines.Text())); code != "" {
 		_, err = io.WriteString(keys, code+"\n")
 	}
-	rest, _ := io.ReadAll(screen) // Wait says what went wrong
+
+	rest, _ := io.ReadAll(screen) // Wait reports any failure
 	if err := errors.Join(err, cmd.Wait()); err != nil {
 		u.T.Fatalf("iapmesh %s: %v: %s", strings.Join(args, " "), err, rest)
 	}
 }
 
-// signsInACommandLine on the laptop itself: the browser brings the form to the program's port.
+// signsInACommandLine signs the CLI in on the laptop itself: the browser posts the form to the CLI's local
+// port.
 func (l *laptop) signsInACommandLine(origin, device string) *userTerminal {
 	l.t.Helper()
 	flags := []string{"--no-browser=false", "--step-up", "device=laptops"}
@@ -205,7 +220,7 @@ func (l *laptop) signsInACommandLine(origin, device string) *userTerminal {
 	})
 }
 
-// pastesTheCode signs in a command line on another computer.
+// pastesTheCode signs the CLI in on another computer, by pasting the code that the browser shows.
 func (l *laptop) pastesTheCode(origin string) *userTerminal {
 	l.t.Helper()
 	return l.logsIn(origin, []string{"--no-browser"}, func(address string) string {
@@ -216,17 +231,18 @@ func (l *laptop) pastesTheCode(origin string) *userTerminal {
 	})
 }
 
-// asks sends a request with the token of the command line.
+// asks sends a request with the CLI's token and checks the status.
 func (u *userTerminal) asks(address string, want int) {
 	u.T.Helper()
 	token := strings.TrimSpace(u.RunByDefault("token", u.host))
 	a, _ := u.mesh.Person("ana").Gets(address, http.Header{"Authorization": {"Bearer " + token}})
 	if a.Status != want {
-		u.T.Errorf("%s with the token of the command line: %d, want %d: %s", address, a.Status, want, a.Body)
+		u.T.Errorf("GET %s with the CLI's token: status = %d, want %d: %s", address, a.Status, want, a.Body)
 	}
 }
 
-// connects speaks HTTP with an application through `iapmesh connect`, and returns all that it prints.
+// connects sends an HTTP request to an application through `iapmesh connect`, and returns the command's
+// combined output.
 func (u *userTerminal) connects(application string) (string, error) {
 	host, _, _ := net.SplitHostPort(u.host)
 	_, port, _ := net.SplitHostPort(application)
@@ -238,7 +254,8 @@ func (u *userTerminal) connects(application string) (string, error) {
 	return string(out), err
 }
 
-// portAfter counts from the port of an address, as internal/dev/mesh/ports.go does.
+// portAfter returns the port of an address plus an offset, the way internal/dev/mesh/ports.go assigns
+// ports.
 func portAfter(t *testing.T, address string, offset int) string {
 	t.Helper()
 	_, text, _ := net.SplitHostPort(address)
@@ -254,8 +271,8 @@ type deviceMesh struct {
 	*harness.DevMesh
 	balancer, nginx harness.Region
 	deviceURL       string
-	laptop          string // PKCS #12
-	application     string // address
+	laptop          string // path of the laptop's PKCS #12 file
+	application     string // address of the upstream application
 }
 
 const deviceResources = `
@@ -312,7 +329,7 @@ allow:
 - {authenticated: true, paths: [=/strong/mfa], mfa: 1h}
 - {authenticated: true, paths: [=/strong/passkey], acr: [phr]}`
 
-// passThrough is HAProxy with one port for users and devices.
+// passThrough is an HAProxy configuration that serves users and device checks on one port.
 const passThrough = `defaults
     mode tcp
     timeout connect 2s
@@ -338,7 +355,7 @@ func startDeviceMesh(t *testing.T) *deviceMesh {
 	m := harness.StartMesh(t)
 	west, east := m.In("eu-west"), m.In("us-east")
 	c := &deviceMesh{DevMesh: m, balancer: west, nginx: west, laptop: filepath.Join(m.Dir, "C02XK1.p12")}
-	// The provider knows ten ports where users come back to; the nodes have the first three.
+	// The identity provider accepts redirect URIs on ten ports, of which the nodes use the first three.
 	c.balancer.Proxy = "127.0.0.1:" + portAfter(t, west.Proxy, 4)
 	c.nginx.Proxy = "127.0.0.1:" + portAfter(t, west.Proxy, 5)
 	c.deviceURL = c.balancer.URL(deviceHost, "")
@@ -351,6 +368,7 @@ func startDeviceMesh(t *testing.T) *deviceMesh {
 	} {
 		runsIn(t, m.Dir, "openssl", strings.Fields(line)...)
 	}
+
 	text := textOf(t, m.MeshYAML)
 	c.application = regexp.MustCompile(`http://([^, ]+), region: eu-west`).FindStringSubmatch(text)[1]
 	text = regexp.MustCompile(`device_url: \S+`).ReplaceAllString(text,
@@ -394,7 +412,7 @@ func textOf(t *testing.T, file string) string {
 	return string(data)
 }
 
-// wantsCertificate reports whether a host behind the load balancer asks for one.
+// wantsCertificate reports whether a host behind the load balancer requests a client certificate.
 func (c *deviceMesh) wantsCertificate(ctx context.Context, host string) (asked bool, err error) {
 	dialer := tls.Dialer{Config: &tls.Config{ServerName: host, RootCAs: c.Roots,
 		GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
@@ -411,15 +429,17 @@ func (c *deviceMesh) wantsCertificate(ctx context.Context, host string) (asked b
 func (c *deviceMesh) asksForCertificates(t *testing.T) {
 	for _, host := range []string{deviceHost, laptopsHost, mixedHost, "other.corp.localhost", c.Hosts.SignIn} {
 		if asked, err := c.wantsCertificate(t.Context(), host); err != nil || asked != (host == deviceHost) {
-			t.Errorf("%s asks for a certificate: %v, %v", host, asked, err)
+			t.Errorf("%s: requests a client certificate = %v, error %v; want a request only from the device host",
+				host, asked, err)
 		}
 	}
-	// A browser may use the connection to one host for all that its certificate covers.
+
+	// A browser may reuse a connection for any host that the connection's certificate covers.
 	reused := http.Header{"Host": {strings.TrimPrefix(c.deviceURL, "https://")}}
 	for _, path := range []string{"/.iapmesh/device", "/"} {
 		a, _ := c.Person("ana").Gets(c.balancer.URL(mixedHost, path), reused)
 		if a.Status != http.StatusMisdirectedRequest {
-			t.Errorf("%s on the connection to another host: %d %s", path, a.Status, a.Body)
+			t.Errorf("device host's %s on a connection to another host: status = %d, want 421: %s", path, a.Status, a.Body)
 		}
 	}
 }
@@ -433,11 +453,12 @@ func (c *deviceMesh) misdirected() string {
 func (c *deviceMesh) refusesByNginx(t *testing.T) {
 	bob := c.Person("bob")
 	if a := bob.SignsInAt(c.nginx.URL(nginxHost, "/limited")); a.Status != http.StatusOK {
-		t.Fatalf("the first request: %d %s", a.Status, a.Body)
+		t.Fatalf("first request to the rate-limited route: status = %d, want 200: %s", a.Status, a.Body)
 	}
-	for range 2 { // each node counts for itself, and nginx asks its two in turn
+	for range 2 { // Each node has its own rate limit, and nginx alternates between its two nodes.
 		bob.Gets(c.nginx.URL(nginxHost, "/limited"), http.Header{})
 	}
+
 	page := http.Header{"Accept": {"text/html"}, "Sec-Fetch-Mode": {"navigate"}, "Sec-Fetch-Dest": {"document"}}
 	for _, tc := range []struct {
 		path    string
@@ -454,7 +475,7 @@ func (c *deviceMesh) refusesByNginx(t *testing.T) {
 		lacks := func(name string) bool { return h.Get(name) == "" }
 		has := slices.DeleteFunc([]string{"Location", "Retry-After"}, lacks)
 		if got, want := fmt.Sprint(a.Status, has), fmt.Sprint(tc.status, tc.has); got != want {
-			t.Errorf("%s for %s: %s, want %s", tc.path, tc.headers.Get("Accept"), got, want)
+			t.Errorf("%s with Accept %s: status and headers = %s, want %s", tc.path, tc.headers.Get("Accept"), got, want)
 		}
 	}
 }

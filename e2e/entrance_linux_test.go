@@ -15,19 +15,22 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/hosts"
 )
 
-// Two sites reach a development mesh at one address. Each box is a network namespace.
+// Two sites reach a development mesh through a single address. Each host in the diagram is a network
+// namespace.
 //
-//	test 198.51.100.1 ── 198.51.100.2 router 192.168.7.1 ── 192.168.7.2 natted 192.168.8.1 ── 192.168.8.2 proxied
+// >test 198.51.100.1 ── 198.51.100.2 router 192.168.7.1 ── 192.168.7.2 natted 192.168.8.1 ── 192.168.8.2
+// proxied
 //
-// The kernel of the test's namespace is a load balancer: it passes port 443 to two proxies in turn. The router has
-// NAT, and lets out nothing else. Squid runs on natted, and is all that proxied can reach.
+// The kernel of the test's namespace acts as a load balancer: it forwards port 443 to two proxies in turn.
+// The router does NAT and blocks all other outbound traffic. Squid runs on natted, and is the only thing
+// that proxied can reach.
 const (
 	entranceIP   = "198.51.100.1"
 	outerAddress = "198.51.100.2"
-	entranceName = "sites.example.test" // only Squid knows it
+	entranceName = "sites.example.test" // only Squid can resolve this name
 	squidAddress = "192.168.8.1:3128"
 	squidProgram = "/usr/sbin/squid"
-	siteApp      = "127.0.0.1:80" // on each site's own machine
+	siteApp      = "127.0.0.1:80" // the application's address on each site's machine
 )
 
 type sitesStory struct {
@@ -48,12 +51,13 @@ func TestSitesBehindNATAndSquid(t *testing.T) {
 	if !harness.InOwnNetwork(t) {
 		return
 	}
+
 	s := &sitesStory{DevMesh: harness.StartMeshOf(t, harness.Binary(t), harness.JoinableBy("0.3")), t: t}
 	s.ana = s.Person("ana")
 	s.buildNetwork()
 	squidLog := s.startSquid()
 
-	t.Log("a site of 0.3 holds the entrance back, and keeps working")
+	t.Log("a site that runs 0.3 blocks enabling the tunnel endpoint, and keeps working")
 	here, err := hosts.Open(fmt.Sprintf("/proc/%d/ns/net", s.Cmd.Process.Pid))
 	if err != nil {
 		t.Fatal(err)
@@ -64,19 +68,21 @@ func TestSitesBehindNATAndSquid(t *testing.T) {
 		"region: direct, join: {addresses: ['"+s.Regions[0].API+"'], key: {file: direct.key}}")
 	s.offersHTTP("direct", "direct", direct)
 	s.isServedBy("direct", "direct")
+
 	meshYAML, err := os.ReadFile(s.MeshYAML)
 	if err != nil {
 		t.Fatal(err)
 	}
 	harness.WriteFile(t, s.MeshYAML, strings.Replace(string(meshYAML), "\nname: mesh\n", "\nname: mesh\nentrance: "+entranceIP+"\n", 1))
 	if _, err := s.Try("apply", "-f", s.MeshYAML); err == nil || !strings.Contains(err.Error(), "these nodes lack: direct.") {
-		t.Fatalf("the entrance beside an old site: %v", err)
+		t.Fatalf("apply an entrance while a site runs 0.3: got error %v, want a refusal that names the node direct", err)
 	}
 	s.isServedBy("direct", "direct")
+
 	legacy.ends(syscall.SIGTERM)
 	legacy.program = ""
 	legacy.starts()
-	harness.Eventually(t, harness.DoneWithin, "the entrance is on", func() error {
+	harness.Eventually(t, harness.DoneWithin, "the mesh accepts the entrance setting", func() error {
 		_, err := s.Try("apply", "-f", s.MeshYAML, "--wait")
 		return err
 	})
@@ -87,47 +93,51 @@ func TestSitesBehindNATAndSquid(t *testing.T) {
 		s.Run("key", "issue", "--name", name, "--private", "--region", "plant", "--routes", plantRoutes, "--max-uses", "2",
 			"--cidr", cidrs, "--key-out", name+".key")
 	}
-	for i, way := range []struct {
+
+	for i, setupCase := range []struct {
 		name, entrance, proxy string
 		at                    *plant
 	}{
 		{"natted", entranceIP, "", s.natted},
 		{"proxied", entranceName, "http://" + squidAddress, s.proxied},
 	} {
-		t.Log("a site on " + way.name)
+		t.Log("a site on " + setupCase.name)
 		start := func(name, key string) *plantProxy {
-			return s.startSite(&plantProxy{plant: way.at, name: name, moreEnv: harness.WithProxy(nil, way.proxy)},
-				"region: plant, entrance: "+way.entrance+", join: {key: {file: "+key+".key}}")
+			return s.startSite(&plantProxy{plant: setupCase.at, name: name, moreEnv: harness.WithProxy(nil, setupCase.proxy)},
+				"region: plant, entrance: "+setupCase.entrance+", join: {key: {file: "+key+".key}}")
 		}
-		refused := start(way.name+"-refused", "inner")
-		harness.Eventually(t, harness.DoneWithin, "--cidr sees the outer address", func() error {
+		refused := start(setupCase.name+"-refused", "inner")
+		harness.Eventually(t, harness.DoneWithin, "the join is refused because --cidr does not match the NAT's outer address", func() error {
 			return harness.Contains(refused.out.String(), "source_cidrs: "+outerAddress+" is in none of")
 		})
 		refused.ends(syscall.SIGKILL)
-		site := start(way.name, "outer")
-		s.offersHTTP("plant", way.name, way.at)
-		s.isServedBy("plant", way.name)
-		s.servesGateways(way.at, way.name, i == 0)
+
+		site := start(setupCase.name, "outer")
+		s.offersHTTP("plant", setupCase.name, setupCase.at)
+		s.isServedBy("plant", setupCase.name)
+		s.servesGateways(setupCase.at, setupCase.name, i == 0)
 		site.ends(syscall.SIGTERM)
-		s.Run("delete", "node", way.name)
+		s.Run("delete", "node", setupCase.name)
 	}
-	s.isServedBy("direct", "direct") // with the node.yaml of 0.3
+	s.isServedBy("direct", "direct") // still with its node.yaml from 0.3
 	s.VerifiesAuditLog()
 
 	joins := s.Run("audit", "query", "--kind", "join", "--limit", "0", "-o", "json")
 	for _, name := range []string{"natted", "proxied"} {
 		if !hasLineWith(joins, `"name":"`+name+`"`, `"source":"`+outerAddress+`"`) {
-			t.Errorf("no record says that %s has joined from %s:\n%s", name, outerAddress, joins)
+			t.Errorf("the audit log has no record that %s joined from %s:\n%s", name, outerAddress, joins)
 		}
 	}
+
 	if out := s.natted.on(nil, "nft list table ip t"); strings.Contains(out, "packets 0 ") {
-		t.Errorf("the load balancer has not used both proxies:\n%s", out)
+		t.Errorf("a load balancer rule matched 0 packets, want both proxies used:\n%s", out)
 	}
+
 	harness.Eventually(t, harness.DoneWithin, "Squid has logged its tunnels", func() error {
 		log, _ := os.ReadFile(squidLog)
 		for line := range strings.Lines(string(log)) {
 			if !strings.Contains(line, " CONNECT "+entranceName+":443 ") && strings.HasSuffix(line, "\n") {
-				t.Fatalf("Squid got more than connections to the entrance: %s", line)
+				t.Fatalf("Squid logged a request other than CONNECT to the tunnel endpoint: %s", line)
 			}
 		}
 		return harness.Contains(string(log), "TCP_TUNNEL/200")
@@ -151,6 +161,7 @@ func (s *sitesStory) buildNetwork() {
 	p.router, router = p.newHost()
 	p.machine, natted = p.newHost()
 	q.machine, proxied = q.newHost()
+
 	p.on(nil, fmt.Sprintf(`ip link add wan type veth peer name wan netns %d
 		ip address add %s/24 dev wan; ip link set wan up
 		echo 1 >/proc/sys/net/ipv4/conf/wan/route_localnet
@@ -173,15 +184,16 @@ func (s *sitesStory) buildNetwork() {
 	q.on(q.machine, "ip link set lo up; ip address add 192.168.8.2/24 dev inner; ip link set inner up")
 }
 
-// startSquid runs Squid with Debian's configuration, which allows CONNECT only to port 443. It has no files and no
-// processes outside its namespaces. startSquid returns the path of the access log.
+// startSquid runs Squid with Debian's configuration, which allows CONNECT only to port 443. Squid leaves no
+// files or processes outside its namespaces. It returns the path of the access log.
 func (s *sitesStory) startSquid() (log string) {
 	s.t.Helper()
-	dir, err := os.MkdirTemp("", "iapmesh-squid-") // its account cannot enter that of the test
+	dir, err := os.MkdirTemp("", "iapmesh-squid-") // Squid's user cannot access t.TempDir
 	if err != nil {
 		s.t.Fatal(err)
 	}
 	s.t.Cleanup(func() { os.RemoveAll(dir) })
+
 	debian, err := os.ReadFile("/etc/squid/squid.conf")
 	if err != nil {
 		s.t.Fatal(err)
@@ -202,7 +214,9 @@ func (s *sitesStory) startSquid() (log string) {
 		access_log stdio:DIR/access.log
 		max_filedescriptors 1024
 		`, "DIR", dir))
-	// Squid gives up root, and with that the signal at its parent's death. So a shell stays, and the namespace ends with it.
+
+	// Squid drops root, which clears its parent-death signal. So a shell stays as its parent, and the PID
+	// namespace ends with that shell.
 	cmd := exec.CommandContext(s.t.Context(), "unshare", "--mount", "--pid", "--kill-child", "sh", "-ec",
 		`chown -R proxy .; mount -t tmpfs none /dev/shm; "$0" -N -d 1 -f "$PWD/squid.conf"; exit`, squidProgram)
 	out := &harness.Output{}
@@ -212,27 +226,30 @@ func (s *sitesStory) startSquid() (log string) {
 		s.t.Fatal(err)
 	}
 	s.t.Cleanup(func() { _ = cmd.Wait() })
+
 	harness.Eventually(s.t, harness.DoneWithin, "Squid listens", func() error { return harness.Contains(out.String(), "Accepting HTTP Socket connections") })
 	return filepath.Join(dir, "access.log")
 }
 
-// startSite starts a proxy that dials out, with more fields of node.yaml.
+// startSite starts a proxy that dials out. fields holds additional settings for its node.yaml.
 func (s *sitesStory) startSite(p *plantProxy, fields string) *plantProxy {
 	s.t.Helper()
 	harness.WriteFile(s.t, filepath.Join(s.Dir, p.name+".yaml"),
 		fmt.Sprintf("{name: %s, data_dir: %[1]s, dial_out: true, stop_delay: 0s, %s}", p.name, fields))
 	p.out = &harness.Output{}
 	p.starts()
+
 	s.t.Cleanup(func() {
 		p.ends(syscall.SIGKILL)
 		if harness.Healthy(s.t, p.out.String()); s.t.Failed() {
-			s.t.Logf("the last of what %s printed:\n%s", p.name, harness.Tail(p.out.String(), 30))
+			s.t.Logf("last output of %s:\n%s", p.name, harness.Tail(p.out.String(), 30))
 		}
 	})
 	return p
 }
 
-// offersHTTP gives a region a route to an application on one machine, which answers with a text.
+// offersHTTP starts an application that responds with text on the given machine, and adds a route to it in
+// the region.
 func (s *sitesStory) offersHTTP(region, text string, at *plant) {
 	s.t.Helper()
 	app := &httptest.Server{Config: &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
@@ -241,12 +258,14 @@ func (s *sitesStory) offersHTTP(region, text string, at *plant) {
 	app.Listener = at.listenAt(siteApp)
 	app.Start()
 	s.t.Cleanup(app.Close)
+
 	harness.WriteFile(s.t, filepath.Join(s.Dir, "app.yaml"), fmt.Sprintf("{kind: Route, name: %s-app, hosts: [%[1]s.localhost], "+
 		"upstreams: [{url: '%s', region: %[1]s}], identity_providers: [dev], allow: [{emails: [ana@example.com]}]}", region, app.URL))
 	s.Run("apply", "-f", "app.yaml", "--wait")
 }
 
-// isServedBy asks in all regions, also in that whose proxy is not behind the load balancer. The site must record it.
+// isServedBy requests a site's application through every region, including the one whose proxy is not
+// behind the load balancer. It then checks that the site wrote an audit record.
 func (s *sitesStory) isServedBy(region, text string) {
 	s.t.Helper()
 	host := region + ".localhost"
@@ -263,13 +282,14 @@ func (s *sitesStory) isServedBy(region, text string) {
 			return err
 		})
 	}
+
 	harness.Eventually(s.t, harness.DoneWithin, "the record of "+text+" arrives", func() error {
 		out, _ := s.Try("audit", "query", "--request", last.ID, "-o", "json")
 		return harness.Contains(out, `"region":"`+region+`"`)
 	})
 }
 
-// servesGateways uses SSH and PostgreSQL at a site. The first one takes their routes over.
+// servesGateways uses SSH and PostgreSQL through a site. The first site moves their routes to its region.
 func (s *sitesStory) servesGateways(p *plant, name string, first bool) {
 	s.t.Helper()
 	routes := []string{s.ssh.dir + "/route.yaml", s.Dir + "/orders.yaml"}
@@ -282,10 +302,12 @@ func (s *sitesStory) servesGateways(p *plant, name string, first bool) {
 		p.reaches(routes[0])
 		p.reaches(routes[1])
 	}
-	s.ssh.does(s.ssh.guide("Set up the server", 0)) // the region has a CA of its own
+
+	s.ssh.does(s.ssh.guide("Set up the server", 0)) // the region has its own SSH CA
 	s.ssh.prints("ssh "+deploy+" 'echo "+name+"'", name)
 	s.ssh.does("head -c 2M /dev/urandom >up; scp up " + deploy + ":file; scp " + deploy + ":file down; cmp up down")
 	s.postgres.ana.prints(`psql -XAt -U reader -c "select '`+name+`'"`, name)
+
 	p.hasRecorded("build", "event", "echo "+name)
 	p.hasRecorded("orders", "event", "select '"+name+"'")
 }

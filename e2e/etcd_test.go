@@ -30,13 +30,14 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// TestMeshMovesToEtcdAndBack moves a mesh that is in use to an etcd of three members, fills it, holds the
-// leader's disk, kills a member, and moves the mesh back.
+// TestMeshMovesToEtcdAndBack migrates a mesh under load to a three-member etcd cluster. It then fills
+// etcd's quota, stalls the leader's disk, kills an etcd member, and migrates the mesh back to Raft.
 func TestMeshMovesToEtcdAndBack(t *testing.T) {
 	program, err := exec.LookPath("etcd")
 	if err != nil {
 		harness.Lacks(t, "etcd (Debian's package etcd-server)")
 	}
+
 	m := harness.StartMesh(t)
 	ana, bob := m.Person("ana"), m.Person("bob")
 	ana.SignsIn(m.In("eu-west"), m.Hosts.Echo)
@@ -44,24 +45,26 @@ func TestMeshMovesToEtcdAndBack(t *testing.T) {
 	m.Run("revoke", "user", "dev/"+bob.Subject, "--block", "--wait")
 	admin := m.Administrator(t)
 	writes := &writer{client: admin, addresses: []string{m.Regions[0].API, m.Regions[1].API, m.Regions[2].API}}
-	isWhole := func(engine string) {
+
+	checkIntact := func(engine string) {
 		t.Helper()
 		if out := m.Run("status"); !strings.Contains(out, engine) {
-			t.Errorf("status does not say %q:\n%s", engine, out)
+			t.Errorf("status output does not contain %q:\n%s", engine, out)
 		}
 		for _, r := range m.Regions {
 			ana.IsServed(m.In(r.Name))
 			bob.Asks(m.In(r.Name), m.Hosts.Echo, "/hello", http.StatusUnauthorized)
 		}
 		if out := m.Run("get", "sessions"); !strings.Contains(out, ana.Username) {
-			t.Errorf("the new engine does not know that ana is signed in:\n%s", out)
+			t.Errorf("after the migration, get sessions does not list ana's session:\n%s", out)
 		}
 		writes.check(t)
 	}
+
 	members, client, config := startEtcd(t, program)
 
 	movesToEngine(m, config, writes)
-	isWhole("3 of 3 members of etcd answer")
+	checkIntact("3 of 3 members of etcd answer")
 	revokesWhileEtcdIsFull(m, client)
 	replacesLeaderWhoseDiskHangs(t, m)
 
@@ -73,17 +76,18 @@ func TestMeshMovesToEtcdAndBack(t *testing.T) {
 	ana.IsServed(m.In("eu-west"))
 	writes.writesMore(t)
 	stop()
-	isWhole("2 of 3 members of etcd answer")
+	checkIntact("2 of 3 members of etcd answer")
 
 	movesToEngine(m, "", writes)
-	isWhole("3 of 3 control nodes vote")
+	checkIntact("3 of 3 control nodes vote")
 	m.VerifiesAuditLog()
 }
 
-// etcdQuota is how many bytes a member stores.
+// etcdQuota is the storage quota of each etcd member, in bytes.
 const etcdQuota = 8 << 20
 
-// revokesWhileEtcdIsFull uses up the quota of etcd, blocks a user by their e-mail address, and makes room.
+// revokesWhileEtcdIsFull exhausts etcd's quota, blocks a user by email address, and then frees space. The
+// block must take effect at once and be committed afterwards.
 func revokesWhileEtcdIsFull(m *harness.DevMesh, etcd *clientv3.Client) {
 	t, ctx := m.T, m.T.Context()
 	t.Helper()
@@ -93,12 +97,14 @@ func revokesWhileEtcdIsFull(m *harness.DevMesh, etcd *clientv3.Client) {
 			t.Fatal(err)
 		}
 	}
+
 	mallory := m.Person("mallory")
 	mallory.SignsIn(m.In("eu-west"), m.Hosts.Echo)
 	harness.Eventually(t, harness.DoneWithin, "the control nodes know mallory", func() error {
 		_, err := m.Try("access", mallory.Username)
 		return err
 	})
+
 	harness.Eventually(t, harness.LoadWithin, "etcd is full", func() error {
 		for range etcdQuota >> 19 {
 			if _, err := etcd.Put(ctx, "ballast", strings.Repeat("x", 1<<20)); errors.Is(err, rpctypes.ErrNoSpace) {
@@ -107,10 +113,12 @@ func revokesWhileEtcdIsFull(m *harness.DevMesh, etcd *clientv3.Client) {
 		}
 		return errors.New("it takes more")
 	})
+
 	out, err := m.Try("revoke", "user", mallory.Username, "--block", "--timeout", "2s")
 	var exit *exec.ExitError
 	if !errors.As(err, &exit) || exit.ExitCode() != 4 || !strings.Contains(out, mallory.Subject+" is refused now") {
-		t.Fatalf("want exit status 4, and that the user is refused: %v\n%s", err, out)
+		t.Fatalf("revoke user while etcd is full: got error %v, want exit status 4 and a message that the user is refused now:\n%s",
+			err, out)
 	}
 	t.Log(out)
 	for _, r := range m.Regions {
@@ -130,6 +138,7 @@ func revokesWhileEtcdIsFull(m *harness.DevMesh, etcd *clientv3.Client) {
 		must(etcd.Defragment(ctx, member))
 	}
 	must(etcd.AlarmDisarm(ctx, &clientv3.AlarmMember{}))
+
 	harness.Eventually(t, harness.DoneWithin, "the block is committed", func() error {
 		found, err := etcd.Get(ctx, "", clientv3.WithFromKey(), clientv3.WithKeysOnly())
 		if err != nil {
@@ -144,11 +153,13 @@ func revokesWhileEtcdIsFull(m *harness.DevMesh, etcd *clientv3.Client) {
 	})
 }
 
-// movesToEngine takes the mesh to the engine that store names in node.yaml, under load, and starts it again.
+// movesToEngine writes the given store section to each node.yaml, migrates the mesh to that storage engine
+// under load, and restarts the mesh.
 func movesToEngine(m *harness.DevMesh, store string, writes *writer) {
 	m.T.Helper()
 	stop := writes.always(m.T)
 	writes.writesMore(m.T)
+
 	first := ""
 	for _, r := range m.Regions {
 		file := filepath.Join(m.Dir, r.Name, "node.yaml")
@@ -164,13 +175,14 @@ func movesToEngine(m *harness.DevMesh, store string, writes *writer) {
 			first = file
 		}
 	}
+
 	m.Run("store", "migrate", "--config", first)
 	stop()
 	m.Stop()
 	m.Start()
 }
 
-// always writes until stop.
+// always writes continuously until stop is called.
 func (w *writer) always(t testing.TB) (stop func()) {
 	ctx, cancel := context.WithCancel(t.Context())
 	var load sync.WaitGroup
@@ -181,11 +193,11 @@ func (w *writer) always(t testing.TB) (stop func()) {
 	}
 }
 
-// writesMore waits until 20 more writes were acknowledged, of those that somebody makes all the time.
+// writesMore waits until 20 more of the background writes have been acknowledged.
 func (w *writer) writesMore(t testing.TB) {
 	t.Helper()
 	before := w.count()
-	harness.Eventually(t, harness.LoadWithin, "administrators write", func() error {
+	harness.Eventually(t, harness.LoadWithin, "20 more writes are acknowledged", func() error {
 		if n := w.count() - before; n < 20 {
 			return fmt.Errorf("%d writes, want 20", n)
 		}
@@ -193,7 +205,8 @@ func (w *writer) writesMore(t testing.TB) {
 	})
 }
 
-// startEtcd starts three members that speak TLS alone, and returns a client and what node.yaml says.
+// startEtcd starts three etcd members that accept only TLS. It returns them, a client, and the store
+// section for node.yaml.
 func startEtcd(t *testing.T, program string) (members []*exec.Cmd, client *clientv3.Client, config string) {
 	t.Helper()
 	dir := t.TempDir()
@@ -203,6 +216,7 @@ func startEtcd(t *testing.T, program string) (members []*exec.Cmd, client *clien
 		urls, peers = append(urls, "https://"+harness.FreeAddress(t)), append(peers, "https://"+harness.FreeAddress(t))
 		cluster = append(cluster, fmt.Sprintf("etcd-%d=%s", i, peers[i]))
 	}
+
 	for i := range 3 {
 		name, out := fmt.Sprintf("etcd-%d", i), &harness.Output{}
 		cmd := exec.Command(program, "--name="+name, "--data-dir="+filepath.Join(dir, name),
@@ -219,13 +233,14 @@ func startEtcd(t *testing.T, program string) (members []*exec.Cmd, client *clien
 		}
 		members = append(members, cmd)
 		t.Cleanup(func() {
-			_ = cmd.Process.Kill() // one was killed before
+			_ = cmd.Process.Kill() // the test may have killed this member already
 			_ = cmd.Wait()
 			if t.Failed() {
-				t.Logf("the last of what %s printed:\n%s", name, harness.Tail(out.String(), 20))
+				t.Logf("last output of %s:\n%s", name, harness.Tail(out.String(), 20))
 			}
 		})
 	}
+
 	pair, err := tls.LoadX509KeyPair(cert, key)
 	if err != nil {
 		t.Fatal(err)
@@ -238,18 +253,20 @@ func startEtcd(t *testing.T, program string) (members []*exec.Cmd, client *clien
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = client.Close() })
+
 	return members, client, fmt.Sprintf(
 		"store:\n  engine: etcd\n  endpoints: [%s]\n  tls: {ca_file: %s, cert_file: %s, key_file: %s}\n",
 		strings.Join(urls, ", "), cert, cert, key)
 }
 
-// writeEtcdCertificate writes one certificate for all members and clients, which signs itself.
+// writeEtcdCertificate writes one self-signed certificate that all members and clients share.
 func writeEtcdCertificate(t *testing.T, dir string) (cert, key string) {
 	t.Helper()
 	private, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	template := &x509.Certificate{
 		SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: "iapmesh"},
 		NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(24 * time.Hour),
@@ -265,6 +282,7 @@ func writeEtcdCertificate(t *testing.T, dir string) (cert, key string) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	cert, key = filepath.Join(dir, "etcd.pem"), filepath.Join(dir, "etcd.key")
 	for path, block := range map[string]*pem.Block{cert: {Type: "CERTIFICATE", Bytes: der},
 		key: {Type: "PRIVATE KEY", Bytes: pkcs8}} {

@@ -21,18 +21,19 @@ import (
 )
 
 const (
-	visitors   = 3                     // in each region
-	thinkTime  = 25 * time.Millisecond // between one visitor's requests
+	visitors   = 3                     // concurrent users in each region
+	thinkTime  = 25 * time.Millisecond // pause between one user's requests
 	writeEvery = 20 * time.Millisecond
-	leadWithin = time.Minute // the budget is 1.5 s; a busy machine takes longer, and the log says what it took
+	leadWithin = time.Minute // the failover budget is 1.5 s, but a busy machine takes longer; the test logs the actual time
 )
 
-// TestLeaderKilledUnderLoad kills the leader's process without a word while users browse and administrators
+// TestLeaderKilledUnderLoad kills the leader's process with SIGKILL while users browse and administrators
 // write.
 func TestLeaderKilledUnderLoad(t *testing.T) {
 	m := harness.StartMesh(t)
 	leader := m.Leader(t)
 	t.Logf("the leader is in %s", leader.Name)
+
 	var survivors []harness.Region
 	for _, r := range m.Regions {
 		if r.Name != leader.Name {
@@ -40,7 +41,7 @@ func TestLeaderKilledUnderLoad(t *testing.T) {
 		}
 	}
 
-	// Users: some signed in where the leader is. They stay where they are.
+	// Some users sign in at the leader's region. Each user keeps sending requests to the same region.
 	ctx, stop := context.WithCancel(t.Context())
 	var load sync.WaitGroup
 	var killed atomic.Bool
@@ -58,14 +59,15 @@ func TestLeaderKilledUnderLoad(t *testing.T) {
 					case err == nil && a.Status == http.StatusOK:
 					case ctx.Err() != nil, r.Name == leader.Name && killed.Load():
 					default:
-						t.Errorf("%s asks in %s: status %d, error %v: %.300s", p.Username, r.Name, a.Status, err, a.Body)
+						t.Errorf("request by %s in %s: status = %d, error %v; want 200: %.300s",
+							p.Username, r.Name, a.Status, err, a.Body)
 					}
 				})
 			})
 		}
 	}
 
-	// Administrators: each write that was acknowledged must be there in the end.
+	// Administrators write concurrently. Every acknowledged write must still exist at the end.
 	admin := m.Administrator(t)
 	writes := &writer{client: admin, addresses: []string{survivors[0].API, survivors[1].API, leader.API}}
 	load.Go(func() { harness.Every(ctx, writeEvery, func() { writes.revoke(ctx) }) })
@@ -78,7 +80,7 @@ func TestLeaderKilledUnderLoad(t *testing.T) {
 			asked[i] = p.Answered()
 		}
 		written := writes.count()
-		harness.Eventually(t, harness.LoadWithin, "users browse and administrators write", func() error {
+		harness.Eventually(t, harness.LoadWithin, "enough requests and writes have completed", func() error {
 			for i, p := range who {
 				if n := p.Answered() - asked[i]; n < requests {
 					return fmt.Errorf("%s was answered %d times, want %d", p.Username, n, requests)
@@ -90,18 +92,21 @@ func TestLeaderKilledUnderLoad(t *testing.T) {
 			return nil
 		})
 	}
+
 	underLoad(users, 30, 40)
-	// On a busy machine another may have been elected meanwhile.
-	harness.Eventually(t, leadWithin, "the same node leads", func() error {
+	// On a busy machine, another node may have been elected in the meantime, so transfer leadership back.
+	harness.Eventually(t, leadWithin, "the original leader leads again", func() error {
 		_, err := m.Try("control", "transfer", leader.Name+"-1")
 		return err
 	})
+
 	victim := leader.PID
 	killed.Store(true)
 	at := time.Now()
 	if err := syscall.Kill(victim, syscall.SIGKILL); err != nil {
 		t.Fatal(err)
 	}
+
 	harness.Eventually(t, leadWithin, "a write is committed again", func() error {
 		if last := writes.last(); last.Before(at) {
 			return fmt.Errorf("none began since %s", time.Since(at).Round(time.Millisecond))
@@ -110,11 +115,12 @@ func TestLeaderKilledUnderLoad(t *testing.T) {
 	})
 	t.Logf("from kill -9 of the leader to the first write begun and committed after it: %s",
 		writes.firstAfter(at).Sub(at).Round(time.Millisecond))
+
 	underLoad(users[:len(survivors)*visitors], 60, 60)
 	stop()
 	load.Wait()
 
-	// The killed node comes back by the line that dev prints.
+	// Restart the killed node with the command that iapmesh dev prints.
 	again := time.Now()
 	harness.StartProcess(t, m, harness.Binary(t), "run", "--config", filepath.Join(m.Dir, leader.Name, "node.yaml"))
 	harness.Eventually(t, harness.DoneWithin, "the killed node is live again", func() error {
@@ -129,7 +135,7 @@ func TestLeaderKilledUnderLoad(t *testing.T) {
 		}
 		return nil
 	})
-	t.Logf("the killed node, started again, is live and has caught up after %.1f s", time.Since(again).Seconds())
+	t.Logf("the restarted node was live and had caught up after %.1f s", time.Since(again).Seconds())
 
 	writes.check(t)
 	answered := 0
@@ -152,22 +158,22 @@ func TestLeaderKilledUnderLoad(t *testing.T) {
 	m.VerifiesAuditLog()
 }
 
-// writer writes, asking whoever leads, and remembers what was acknowledged.
+// writer sends writes to whichever control node is the leader, and records the ones that were acknowledged.
 type writer struct {
 	client    *profile.Client
 	addresses []string
 
-	mu      sync.Mutex
-	next    int
-	revoked []string
-	applied []string
-	begun   []time.Time // when acknowledged writes began
-	done    []time.Time // and when they were acknowledged
-	odd     []error     // errors that are not about who leads
+	mu             sync.Mutex
+	next           int
+	revoked        []string
+	applied        []string
+	begun          []time.Time // when acknowledged writes began
+	done           []time.Time // when the same writes were acknowledged
+	unexpectedErrs []error     // errors that a leader change does not explain
 }
 
-// write makes one write, trying each control node once. One that was not acknowledged may have happened: it
-// counts for nothing.
+// write makes one write, trying each control node once, and reports whether it was acknowledged. An
+// unacknowledged write may still have been committed, so the test ignores it.
 func (w *writer) write(ctx context.Context, call profile.Func) bool {
 	began := time.Now()
 	for _, address := range w.addresses {
@@ -179,7 +185,7 @@ func (w *writer) write(ctx context.Context, call profile.Func) bool {
 		case err == nil:
 			w.begun, w.done = append(w.begun, began), append(w.done, time.Now())
 		case !fault.Is(err, fault.Unavailable) && !fault.Is(err, fault.Conflict) && ctx.Err() == nil:
-			w.odd = append(w.odd, err)
+			w.unexpectedErrs = append(w.unexpectedErrs, err)
 		}
 		w.mu.Unlock()
 		if err == nil {
@@ -225,7 +231,7 @@ func (w *writer) apply(ctx context.Context) {
 	}
 }
 
-// last is when the newest acknowledged write began.
+// last returns the start time of the newest acknowledged write.
 func (w *writer) last() time.Time {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -244,7 +250,7 @@ func (w *writer) count() int {
 	return len(w.done)
 }
 
-// firstAfter is when the first write that began after a moment was acknowledged.
+// firstAfter returns the earliest time at which a write that began after at was acknowledged.
 func (w *writer) firstAfter(at time.Time) time.Time {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -257,12 +263,13 @@ func (w *writer) firstAfter(at time.Time) time.Time {
 	return first
 }
 
-// check finds every acknowledged write in the mesh.
+// check verifies that every acknowledged write exists in the mesh.
 func (w *writer) check(t *testing.T) {
 	t.Helper()
-	for _, err := range w.odd {
-		t.Errorf("a write was refused: %v", err)
+	for _, err := range w.unexpectedErrs {
+		t.Errorf("a write failed with an error unrelated to leadership: %v", err)
 	}
+
 	have := map[string]bool{}
 	err := w.client.Call(t.Context(), func(ctx context.Context, c grpc.ClientConnInterface,
 		o ...grpc.CallOption) error {
@@ -284,11 +291,12 @@ func (w *writer) check(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	all := append(slices.Clone(w.revoked), w.applied...)
 	for _, name := range all {
 		if !have[name] {
-			t.Errorf("%s was acknowledged and is lost", name)
+			t.Errorf("the write of %s was acknowledged, but is missing from the mesh", name)
 		}
 	}
-	t.Logf("%d writes were acknowledged, and all are there", len(all))
+	t.Logf("all %d acknowledged writes exist", len(all))
 }

@@ -17,30 +17,31 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/hosts"
 )
 
-// scenario breaks something for a while, and mends it. Afterwards the cluster must be healthy without any
-// other help.
+// scenario injects a fault for a while and then removes it. Afterwards, the cluster must become healthy
+// without further help.
 type scenario struct {
 	name string
 	tags tags
 	does func(*traffic, time.Duration)
 }
 
-// tags say when a scenario is played.
+// tags select the test runs that include a scenario.
 type tags int
 
 const (
-	short   tags = 1 << iota // by `make e2e`; the others need minutes
-	lasting                  // by every full run of `make chaos`, and so long that a warning is due
+	short   tags = 1 << iota // run by `make e2e`; the other scenarios take minutes
+	lasting                  // run by every full `make chaos`, for long enough that the mesh must warn about the fault
 )
 
 const day = 24 * time.Hour
 
-// scenarios are those of a mesh with three control nodes. How long a fault lasts is given to it.
+// scenarios are the faults for a mesh with three control nodes. Each function receives the duration of its
+// fault.
 var scenarios = []scenario{
 	{"the leader is killed", 0,
 		func(tr *traffic, lasts time.Duration) { tr.restarts(lasts, tr.cluster.leads()) }},
 	{"a follower is killed", 0,
-		func(tr *traffic, lasts time.Duration) { tr.restarts(lasts, tr.cluster.follows()[0]) }},
+		func(tr *traffic, lasts time.Duration) { tr.restarts(lasts, tr.cluster.followers()[0]) }},
 	{"all are killed at once", short, func(tr *traffic,
 		_ time.Duration) {
 		tr.restarts(0, tr.cluster.servers...)
@@ -66,51 +67,53 @@ var scenarios = []scenario{
 	{"a region is cut off", short, func(tr *traffic, lasts time.Duration) {
 		tr.breaks(lasts, hosts.Cut("ap", "eu"), hosts.Cut("ap", "us"))
 	}},
-	{"a region that is cut off refuses a user", short, (*traffic).refusesAlone},
+	{"a region that is cut off refuses a user", short, (*traffic).blocksUserWithoutLeader},
 	{"no region reaches the applications of others", short, (*traffic).crossesRegions},
 	{"packets are lost", 0,
 		func(tr *traffic, lasts time.Duration) { tr.breaks(lasts, hosts.Lose("*", "*", 0.1)) }},
 	{"a proxy is put back to an old copy", 0,
-		func(tr *traffic, lasts time.Duration) { tr.putsBack(lasts, tr.cluster.named("px-us")) }},
+		func(tr *traffic, lasts time.Duration) { tr.restoresOldDataDir(lasts, tr.cluster.named("px-us")) }},
 	{"a follower is put back to an old copy", 0,
-		func(tr *traffic, lasts time.Duration) { tr.putsBack(lasts, tr.cluster.follows()[0]) }},
+		func(tr *traffic, lasts time.Duration) { tr.restoresOldDataDir(lasts, tr.cluster.followers()[0]) }},
 	{"the leader is put back to an old copy", 0,
-		func(tr *traffic, lasts time.Duration) { tr.putsBack(lasts, tr.cluster.leads()) }},
-	{"a control node forgets while another is away", short, (*traffic).forgets},
-	{"a control node moves", 0, func(tr *traffic, _ time.Duration) { tr.moves(tr.cluster.follows()[0]) }},
-	{"all nodes move", short, func(tr *traffic, _ time.Duration) { tr.moves(tr.cluster.servers...) }},
+		func(tr *traffic, lasts time.Duration) { tr.restoresOldDataDir(lasts, tr.cluster.leads()) }},
+	{"a control node forgets while another is away", short, (*traffic).restoresFollowerWhileLeaderIsDown},
+	{"a control node moves", 0, func(tr *traffic, _ time.Duration) { tr.changesAddresses(tr.cluster.followers()[0]) }},
+	{"all nodes move", short, func(tr *traffic, _ time.Duration) { tr.changesAddresses(tr.cluster.servers...) }},
 	{"a proxy's data directory is used twice", short,
-		func(tr *traffic, lasts time.Duration) { tr.copies(lasts, tr.cluster.named("px-us")) }},
+		func(tr *traffic, lasts time.Duration) { tr.runsClone(lasts, tr.cluster.named("px-us")) }},
 	{"a control node's data directory is used twice", 0,
-		func(tr *traffic, lasts time.Duration) { tr.copies(lasts, tr.cluster.follows()[0]) }},
+		func(tr *traffic, lasts time.Duration) { tr.runsClone(lasts, tr.cluster.followers()[0]) }},
 	{"a proxy's disk is full", 0, func(tr *traffic,
 		lasts time.Duration) {
-		tr.fills(lasts, tr.cluster.named("px-us"))
+		tr.fillsDisk(lasts, tr.cluster.named("px-us"))
 	}},
 	{"an aggregator's disk is full", 0,
-		func(tr *traffic, lasts time.Duration) { tr.fills(lasts, tr.cluster.named("log-us")) }},
+		func(tr *traffic, lasts time.Duration) { tr.fillsDisk(lasts, tr.cluster.named("log-us")) }},
 	{"a proxy's clock is ten minutes ahead", 0,
-		func(tr *traffic, lasts time.Duration) { tr.misleads(lasts, 10*time.Minute, tr.cluster.named("px-us")) }},
+		func(tr *traffic, lasts time.Duration) {
+			tr.skewsClock(lasts, 10*time.Minute, tr.cluster.named("px-us"))
+		}},
 	{"a follower's clock is three hours behind", 0,
-		func(tr *traffic, lasts time.Duration) { tr.misleads(lasts, -3*time.Hour, tr.cluster.follows()[0]) }},
+		func(tr *traffic, lasts time.Duration) { tr.skewsClock(lasts, -3*time.Hour, tr.cluster.followers()[0]) }},
 	{"the leader's clock is three hours ahead", 0,
-		func(tr *traffic, lasts time.Duration) { tr.misleads(lasts, 3*time.Hour, tr.cluster.leads()) }},
+		func(tr *traffic, lasts time.Duration) { tr.skewsClock(lasts, 3*time.Hour, tr.cluster.leads()) }},
 	{"the leader's disk is full", 0, func(tr *traffic,
 		lasts time.Duration) {
-		tr.fills(lasts, tr.cluster.leads())
+		tr.fillsDisk(lasts, tr.cluster.leads())
 	}},
 	{"the leader's disk hangs", lasting,
 		func(tr *traffic, lasts time.Duration) { tr.hangs(lasts, tr.cluster.leads(), "") }},
 	{"the leader's spool hangs", lasting,
 		func(tr *traffic, lasts time.Duration) { tr.hangs(lasts, tr.cluster.leads(), "spool") }},
 	{"a follower's disk hangs", lasting,
-		func(tr *traffic, lasts time.Duration) { tr.hangs(lasts, tr.cluster.follows()[0], "") }},
+		func(tr *traffic, lasts time.Duration) { tr.hangs(lasts, tr.cluster.followers()[0], "") }},
 	{"an aggregator's disk hangs", lasting,
 		func(tr *traffic, lasts time.Duration) { tr.hangs(lasts, tr.cluster.named("log-us"), "") }},
 	{"the leader stops while its disk hangs", lasting,
 		func(tr *traffic, _ time.Duration) { tr.stopsWhileHanging(tr.cluster.leads()) }},
 	{"the leader's clock steps 45 days ahead", lasting,
-		func(tr *traffic, lasts time.Duration) { tr.misleads(lasts, 45*day, tr.cluster.leads()) }},
+		func(tr *traffic, lasts time.Duration) { tr.skewsClock(lasts, 45*day, tr.cluster.leads()) }},
 	{"the leader vanishes", lasting,
 		func(tr *traffic, lasts time.Duration) { tr.vanishes(lasts, tr.cluster.leads().name) }},
 	{"a region vanishes", lasting,
@@ -119,24 +122,24 @@ var scenarios = []scenario{
 		func(tr *traffic, lasts time.Duration) { tr.vanishes(lasts, "log-eu", "log-us") }},
 }
 
-// scenariosWithOne are those of a mesh with one control node.
+// scenariosWithOne are the faults for a mesh with a single control node.
 var scenariosWithOne = []scenario{
 	{"the only control node's disk hangs", short | lasting,
 		func(tr *traffic, lasts time.Duration) { tr.hangs(lasts, tr.cluster.leads(), "") }},
 	{"the only control node's disk is slow", lasting,
-		func(tr *traffic, lasts time.Duration) { tr.crawls(lasts, tr.cluster.leads()) }},
+		func(tr *traffic, lasts time.Duration) { tr.slowsDisk(lasts, tr.cluster.leads()) }},
 	{"a proxy's disk hangs", lasting,
 		func(tr *traffic, lasts time.Duration) { tr.hangs(lasts, tr.cluster.named("px-us"), "") }},
 	{"the only control node's clock steps a day ahead", lasting,
-		func(tr *traffic, lasts time.Duration) { tr.misleads(lasts, day, tr.cluster.leads()) }},
+		func(tr *traffic, lasts time.Duration) { tr.skewsClock(lasts, day, tr.cluster.leads()) }},
 	{"the only control node's clock steps 45 days ahead", lasting,
-		func(tr *traffic, lasts time.Duration) { tr.misleads(lasts, 45*day, tr.cluster.leads()) }},
+		func(tr *traffic, lasts time.Duration) { tr.skewsClock(lasts, 45*day, tr.cluster.leads()) }},
 	{"the only control node's clock steps 400 days ahead", lasting,
-		func(tr *traffic, lasts time.Duration) { tr.misleads(lasts, 400*day, tr.cluster.leads()) }},
+		func(tr *traffic, lasts time.Duration) { tr.skewsClock(lasts, 400*day, tr.cluster.leads()) }},
 	{"the only control node's clock steps a day back", lasting,
-		func(tr *traffic, lasts time.Duration) { tr.misleads(lasts, -day, tr.cluster.leads()) }},
+		func(tr *traffic, lasts time.Duration) { tr.skewsClock(lasts, -day, tr.cluster.leads()) }},
 	{"a proxy's clock steps a day ahead", lasting,
-		func(tr *traffic, lasts time.Duration) { tr.misleads(lasts, day, tr.cluster.named("px-us")) }},
+		func(tr *traffic, lasts time.Duration) { tr.skewsClock(lasts, day, tr.cluster.named("px-us")) }},
 	{"the only control node vanishes", short | lasting,
 		func(tr *traffic, lasts time.Duration) { tr.vanishes(lasts, "ctl-eu") }},
 	{"a region's only proxy vanishes", lasting,
@@ -153,13 +156,13 @@ var scenariosWithOne = []scenario{
 	{"the only control node is paused", 0,
 		func(tr *traffic, lasts time.Duration) { tr.pauses(lasts, tr.cluster.leads()) }},
 	{"the only control node's disk is full", 0,
-		func(tr *traffic, lasts time.Duration) { tr.fills(lasts, tr.cluster.leads()) }},
+		func(tr *traffic, lasts time.Duration) { tr.fillsDisk(lasts, tr.cluster.leads()) }},
 	{"packets to the only control node are lost", 0,
 		func(tr *traffic, lasts time.Duration) { tr.breaks(lasts, hosts.Lose("ctl-eu", "*", 0.1)) }},
 }
 
-// follows are the control nodes that do not lead.
-func (w *wideCluster) follows() []*server {
+// followers returns the control nodes that are not the leader.
+func (w *wideCluster) followers() []*server {
 	leader := w.leads()
 	var out []*server
 	for _, s := range w.controls() {
@@ -170,13 +173,14 @@ func (w *wideCluster) follows() []*server {
 	return out
 }
 
-// lasts lets a fault last. Nothing is waited for: what goes on meanwhile is the test.
+// lasts keeps a fault in place for d. It waits for no condition: the traffic that runs in the meantime is
+// the test.
 func lasts(d time.Duration) { <-time.After(d) }
 
 // restarts kills nodes and starts them again.
 func (tr *traffic) restarts(down time.Duration, nodes ...*server) {
 	for _, s := range nodes {
-		_ = s.cmd.Process.Kill() // all before any is waited for
+		_ = s.cmd.Process.Kill() // kill all nodes before waiting for any
 	}
 	for _, s := range nodes {
 		s.kill()
@@ -199,8 +203,8 @@ func (tr *traffic) breaks(long time.Duration, rules ...[]hosts.Rule) {
 	tr.cluster.network.Break()
 }
 
-// vanishes takes hosts or regions away, as a power cut does: their nodes end, and nothing there answers a
-// packet, not even with a reset.
+// vanishes removes hosts or regions as a power cut would: their nodes are killed, and their packets are
+// dropped without a reset.
 func (tr *traffic) vanishes(long time.Duration, places ...string) {
 	w := tr.cluster
 	var rules [][]hosts.Rule
@@ -214,20 +218,22 @@ func (tr *traffic) vanishes(long time.Duration, places ...string) {
 	})...)
 }
 
-// refusesAlone blocks a user in a region that reaches no leader, by way of a proxy there. It must hold there
-// at once, and everywhere once the region is back.
-func (tr *traffic) refusesAlone(time.Duration) {
+// blocksUserWithoutLeader blocks a user through a proxy in a region that cannot reach a leader. The block
+// must take effect in that region at once, and everywhere once the region reconnects.
+func (tr *traffic) blocksUserWithoutLeader(time.Duration) {
 	w := tr.cluster
 	w.T.Helper()
 	proxy, control := w.named("px-us"), w.named("ctl-us")
 	u, other := tr.signsIn(proxy), tr.signsIn(proxy)
+
 	w.network.Break(hosts.Cut("us", "eu"), hosts.Cut("us", "ap"))
 	there := w.CommandLine
 	there.Start = w.network.Host("spare").Start
 	if _, err := there.Try("revoke", "user", "dev/"+u.name, "--block", "--address",
 		proxy.host.Address().String()+":7443"); err == nil || !strings.Contains(err.Error(), "exit status 4") {
-		w.T.Errorf("a block without a leader: %v, want exit status 4", err)
+		w.T.Errorf("revoke user --block without a leader: got error %v, want exit status 4", err)
 	}
+
 	for _, s := range []*server{proxy, control} {
 		refused, served := w.client("spare", s, u.to[s].Jar), w.client("spare", s, other.to[s].Jar)
 		harness.Eventually(w.T, harness.DoneWithin, s.name+" refuses the user", func() error {
@@ -238,9 +244,10 @@ func (tr *traffic) refusesAlone(time.Duration) {
 			return err
 		})
 		if status, err := tr.opens(w.T.Context(), served, "/always"); err != nil || status != http.StatusOK {
-			w.T.Errorf("%s answers another user with status %d, %v", s.name, status, err)
+			w.T.Errorf("%s: request by a user who is not blocked: status = %d, error %v; want 200", s.name, status, err)
 		}
 	}
+
 	w.network.Break()
 	harness.Eventually(w.T, harness.DoneWithin, "the block is committed", func() error {
 		list, err := w.Try("get", "revocations", "-o", "json")
@@ -270,12 +277,13 @@ func (tr *traffic) crossesRegions(time.Duration) {
 	}
 }
 
-// copied copies the data directory of a node that is stopped for it, as a snapshot of its disk would.
-func (s *server) copied() string {
+// copyDataDir stops a node, copies its data directory as a disk snapshot would, and restarts the node. It
+// returns the path of the copy.
+func (s *server) copyDataDir() string {
 	s.cluster.T.Helper()
 	s.stop()
 	to := filepath.Join(s.cluster.T.TempDir(), s.name)
-	s.cluster.files("cp", "-a", s.data, to)
+	s.cluster.runFileCommand("cp", "-a", s.data, to)
 	s.starts()
 	s.isReady()
 	return to
@@ -284,56 +292,61 @@ func (s *server) copied() string {
 // putBack replaces the data directory of a node that is not running.
 func (s *server) putBack(copied string) {
 	s.cluster.T.Helper()
-	s.cluster.files("rm", "-rf", s.data)
-	s.cluster.files("mv", copied, s.data)
+	s.cluster.runFileCommand("rm", "-rf", s.data)
+	s.cluster.runFileCommand("mv", copied, s.data)
 }
 
-func (w *wideCluster) files(name string, args ...string) {
+func (w *wideCluster) runFileCommand(name string, args ...string) {
 	w.T.Helper()
 	if out, err := exec.Command(name, args...).CombinedOutput(); err != nil {
 		w.T.Fatalf("%s %v: %v: %s", name, args, err, out)
 	}
 }
 
-func (tr *traffic) putsBack(after time.Duration, s *server) {
-	old := s.copied()
+func (tr *traffic) restoresOldDataDir(after time.Duration, s *server) {
+	old := s.copyDataDir()
 	lasts(after)
-	s.stop() // which hands in its audit records: what no aggregator has is gone with the disk
+	s.stop() // A clean stop delivers the node's audit records. Records that no aggregator has would be lost with the disk.
 	s.putBack(old)
 	s.starts()
 }
 
-// forgets puts a control node back to an old copy while one that remembers is away, and a third knows nothing
-// of what was committed meanwhile. Two of three are a majority that never heard of it.
-func (tr *traffic) forgets(time.Duration) {
+// restoresFollowerWhileLeaderIsDown restores a follower from an old copy while the leader, the only other
+// node with the latest commit, is down. The third control node missed that commit, so the two running nodes
+// form a majority that has never seen it.
+func (tr *traffic) restoresFollowerWhileLeaderIsDown(time.Duration) {
 	w := tr.cluster
 	w.T.Helper()
-	reports, others := w.leads(), w.follows()
-	forgets, away := others[0], others[1]
-	old := forgets.copied()
+	leader, others := w.leads(), w.followers()
+	restored, away := others[0], others[1]
+	old := restored.copyDataDir()
+
 	away.stop()
-	u := tr.signsIn(reports)
+	u := tr.signsIn(leader)
 	harness.Eventually(w.T, harness.DoneWithin, u.name+" is blocked on every node that lives",
 		func() error { return tr.blocksWhereAlive(u) })
-	reports.kill()
-	forgets.stop() // see putsBack
-	forgets.putBack(old)
-	forgets.starts()
+
+	leader.kill()
+	restored.stop() // stop cleanly to deliver the audit records, as in restoresOldDataDir
+	restored.putBack(old)
+	restored.starts()
 	away.starts()
+
 	for range 5 {
 		lasts(time.Second)
 		tr.refusesBlocked()
 	}
-	reports.starts()
+	leader.starts()
 }
 
-// moves gives stopped nodes other addresses, as a new lease or another machine would. Where files name an old
-// one, it is corrected, as docs/runbooks/changed-address.md says.
-func (tr *traffic) moves(nodes ...*server) {
+// changesAddresses stops nodes and gives them new IP addresses, as a new DHCP lease or another machine
+// would. It updates the files that name an old address, as docs/runbooks/changed-address.md describes.
+func (tr *traffic) changesAddresses(nodes ...*server) {
 	w := tr.cluster
 	for _, s := range nodes {
 		s.stop()
 	}
+
 	var corrected []string
 	for _, s := range nodes {
 		old := s.host.Address()
@@ -344,6 +357,7 @@ func (tr *traffic) moves(nodes ...*server) {
 		}
 		corrected = append(corrected, old.String()+":", netip.AddrFrom4(a).String()+":")
 	}
+
 	files := []string{w.Profile}
 	for _, s := range w.servers {
 		files = append(files, filepath.Join(w.Dir, s.name+".yaml"))
@@ -357,27 +371,30 @@ func (tr *traffic) moves(nodes ...*server) {
 			w.T.Fatal(err)
 		}
 	}
+
 	for _, s := range nodes {
 		s.starts()
 	}
 }
 
-// copies runs a second machine with a copy of a node's data directory.
-func (tr *traffic) copies(long time.Duration, s *server) {
+// runsClone runs a second machine with a copy of a node's data directory.
+func (tr *traffic) runsClone(long time.Duration, s *server) {
 	w := tr.cluster
 	w.T.Helper()
 	second := &server{name: s.name, region: s.region, roles: s.roles, cluster: w, host: w.network.Host("spare"),
 		out: &harness.Output{}, data: filepath.Join(w.T.TempDir(), "copy")}
-	_ = s.cmd.Process.Signal(syscall.SIGSTOP) // a snapshot is of one moment
-	w.files("cp", "-a", s.data, second.data)
+
+	_ = s.cmd.Process.Signal(syscall.SIGSTOP) // pause the node so that the copy is consistent, like a snapshot
+	w.runFileCommand("cp", "-a", s.data, second.data)
 	_ = s.cmd.Process.Signal(syscall.SIGCONT)
 	second.launch("--data-dir", second.data)
 	defer func() {
 		second.kill()
 		harness.Healthy(w.T, second.out.String())
 	}()
+
 	lasts(long)
-	harness.Eventually(w.T, harness.DoneWithin, "one of the two does not call itself ready", func() error {
+	harness.Eventually(w.T, harness.DoneWithin, "the node or its clone reports that it is not ready", func() error {
 		if first, other := s.readyz(), second.readyz(); first == nil && other == nil {
 			return fmt.Errorf("both are ready")
 		}
@@ -385,43 +402,46 @@ func (tr *traffic) copies(long time.Duration, s *server) {
 	})
 }
 
-// fills moves a node's data directory to a small disk of its own, and fills that.
-func (tr *traffic) fills(long time.Duration, s *server) {
+// fillsDisk moves a node's data directory to a small tmpfs and fills that file system.
+func (tr *traffic) fillsDisk(long time.Duration, s *server) {
 	w := tr.cluster
 	w.T.Helper()
 	s.stop()
 	kept := s.data + ".kept"
-	w.files("mv", s.data, kept)
-	w.files("mkdir", "-m", "0700", s.data)
-	w.files("mount", "-t", "tmpfs", "-o", "size=96m,mode=0700", "iapmesh-e2e", s.data)
+	w.runFileCommand("mv", s.data, kept)
+	w.runFileCommand("mkdir", "-m", "0700", s.data)
+	w.runFileCommand("mount", "-t", "tmpfs", "-o", "size=96m,mode=0700", "iapmesh-e2e", s.data)
 	mounted := true
 	defer func() {
-		if mounted { // the test has failed
+		if mounted { // still mounted only if the test has failed
 			s.kill()
-			w.files("umount", s.data)
+			w.runFileCommand("umount", s.data)
 		}
 	}()
-	w.files("cp", "-a", kept+"/.", s.data)
+	w.runFileCommand("cp", "-a", kept+"/.", s.data)
 	s.starts()
 	s.isReady()
+
 	filler := filepath.Join(s.data, "filler")
 	_ = exec.Command("dd", "if=/dev/zero", "of="+filler, "bs=4k").Run() // ends when the disk is full
 	lasts(long)
 	if err := os.Remove(filler); err != nil {
-		w.T.Error(err)
+		w.T.Errorf("remove the filler file: %v", err)
 	}
-	select { // a node may end itself when it can write no more; a supervisor starts it again
+
+	select { // A node may exit when it can no longer write. Restart it, as a supervisor would.
 	case <-s.ended:
 		s.starts()
 	default:
 	}
 	s.isReady()
+
 	s.stop()
-	w.files("rm", "-rf", kept)
-	w.files("cp", "-a", s.data, kept)
-	w.files("umount", s.data)
+	w.runFileCommand("rm", "-rf", kept)
+	w.runFileCommand("cp", "-a", s.data, kept)
+	w.runFileCommand("umount", s.data)
 	mounted = false
-	w.files("rmdir", s.data)
-	w.files("mv", kept, s.data)
+	w.runFileCommand("rmdir", s.data)
+	w.runFileCommand("mv", kept, s.data)
 	s.starts()
 }

@@ -18,24 +18,25 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev"
 )
 
-// What a node may take in memory, in bytes, while it passes on a large file, and while files wait for a slow
-// user or application.
+// How much a node's memory may grow, in bytes, while it forwards a large file, and for each file that waits
+// for a slow user or application.
 const (
-	forLargeFile = 30 << 20
-	forSlowFile  = 1 << 20
+	largeFileMemoryLimit = 30 << 20
+	slowFileMemoryLimit  = 1 << 20
 )
 
-// TestLargeFiles passes files through a node to an application and back. The memory of the node must grow
-// neither with them, nor while users and applications are slow.
+// TestLargeFiles uploads and downloads files through a node. The node's memory must not grow with the file
+// size, or while users and applications are slow.
 func TestLargeFiles(t *testing.T) {
 	t.Parallel()
 	size := 256 << 20
 	if os.Getenv("IAPMESH_APPS") != "" {
 		size = 2 << 30
 	}
+
 	m := harness.StartMesh(t)
-	s := &fileStory{t: t, goOn: make(chan struct{})}
-	in := m.In("us-east") // the first node also collects records
+	s := &fileStory{t: t, resume: make(chan struct{})}
+	in := m.In("us-east") // avoid the first node, which also collects audit records
 	applications, routes := map[string]string{}, ""
 	for _, scheme := range []string{"http", "h2c"} {
 		application := httptest.NewUnstartedServer(s)
@@ -49,6 +50,7 @@ func TestLargeFiles(t *testing.T) {
 			"allow: [{authenticated: true}]\nupstreams: [{url: '%[1]s://%[3]s'}]\n", scheme, m.Hosts.Echo,
 			application.Listener.Addr())
 	}
+
 	config := filepath.Join(t.TempDir(), "files.yaml")
 	if err := os.WriteFile(config, []byte(routes), 0o600); err != nil {
 		t.Fatal(err)
@@ -66,28 +68,30 @@ func TestLargeFiles(t *testing.T) {
 			c.Jar = ana.Browser.Client.Jar
 			defer c.CloseIdleConnections()
 			at := in.URL(m.Hosts.Echo, "/"+scheme)
-			s.passes(c, at, 8<<20) // what a node needs once
+			s.passes(c, at, 8<<20) // warm up, to exclude one-time allocations
+
 			before := resetPeak(t, in.PID)
 			up, down := s.passes(c, at, size)
 			took := peakMemory(t, in.PID) - before
 			t.Logf("%.0f MB/s up, %.0f MB/s down, %d MB of memory", up, down, took>>20)
-			if took > forLargeFile {
-				t.Error("this is too much memory")
+			if took > largeFileMemoryLimit {
+				t.Errorf("peak memory grew by %v bytes for a large file, want at most %v", took, largeFileMemoryLimit)
 			}
 
 			const n = 20
 			before = resetPeak(t, in.PID)
-			s.waits(c, at, n)
+			s.stallsTransfers(c, at, n)
 			took = peakMemory(t, in.PID) - before
-			t.Logf("%d files that wait: %d MB of memory", 2*n, took>>20)
-			if took > forLargeFile+2*n*forSlowFile {
-				t.Error("this is too much memory")
+			t.Logf("%d stalled transfers: %d MB of memory", 2*n, took>>20)
+			if took > largeFileMemoryLimit+2*n*slowFileMemoryLimit {
+				t.Errorf("peak memory grew by %v bytes with stalled transfers, want at most %v plus %v per transfer",
+					took, largeFileMemoryLimit, slowFileMemoryLimit)
 			}
 		})
 	}
 }
 
-// resetPeak makes peakMemory begin anew, and returns it.
+// resetPeak resets a process's peak memory counter and returns its new value.
 func resetPeak(t *testing.T, pid int) int {
 	t.Helper()
 	if err := os.WriteFile(fmt.Sprintf("/proc/%d/clear_refs", pid), []byte("5"), 0); err != nil {
@@ -96,18 +100,18 @@ func resetPeak(t *testing.T, pid int) int {
 	return peakMemory(t, pid)
 }
 
-// fileStory is an application for files, and its users.
+// fileStory is both the file application and its clients.
 type fileStory struct {
-	t     *testing.T
-	moved atomic.Int64  // bytes that users and the application have sent
-	goOn  chan struct{} // closed when nobody needs to wait any more
+	t      *testing.T
+	moved  atomic.Int64  // bytes that users and the application have sent
+	resume chan struct{} // closed to let the stalled transfers continue
 }
 
 // ServeHTTP answers a PUT with the file's checksum, and a GET with a file.
 func (s *fileStory) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	if r.Method == http.MethodPut {
 		if r.FormValue("wait") != "" {
-			<-s.goOn
+			<-s.resume
 		}
 		fmt.Fprint(w, checksum(r.Body))
 		return
@@ -125,14 +129,14 @@ func (s *fileStory) file(size int) io.Reader {
 	return io.LimitReader(&endless{moved: &s.moved}, int64(size))
 }
 
-// endless repeats random bytes.
+// endless is a reader that repeats the same random bytes forever.
 type endless struct {
 	at    int
 	moved *atomic.Int64
 }
 
 var random = func() []byte {
-	b := make([]byte, 1<<20+1) // no size of a buffer divides it
+	b := make([]byte, 1<<20+1) // an odd length, so that no buffer size divides it
 	_, _ = rand.NewChaCha8([32]byte{}).Read(b)
 	return b
 }()
@@ -145,23 +149,25 @@ func (e *endless) Read(b []byte) (int, error) {
 }
 
 func checksum(r io.Reader) string {
-	sum := crc32.New(crc32.MakeTable(crc32.Castagnoli)) // the fastest
+	sum := crc32.New(crc32.MakeTable(crc32.Castagnoli)) // the fastest checksum available
 	n, err := io.Copy(sum, r)
 	return fmt.Sprintf("%d bytes, checksum %x, error %v", n, sum.Sum32(), err)
 }
 
-// sends sends a file, and returns what the application says.
+// sends uploads a file and returns the application's response, or the error text.
 func (s *fileStory) sends(c *http.Client, url string, size int) string {
 	r, err := http.NewRequestWithContext(s.t.Context(), http.MethodPut, url, s.file(size))
 	if err != nil {
 		return err.Error()
 	}
 	r.ContentLength = int64(size)
+
 	res, err := c.Do(r)
 	if err != nil {
 		return err.Error()
 	}
 	defer res.Body.Close()
+
 	said, err := io.ReadAll(res.Body)
 	if err != nil {
 		return err.Error()
@@ -169,12 +175,13 @@ func (s *fileStory) sends(c *http.Client, url string, size int) string {
 	return string(said)
 }
 
-// gets gets a file, and begins to read it when ready is closed.
+// gets downloads a file and returns its checksum. It starts reading the body only when ready is closed.
 func (s *fileStory) gets(c *http.Client, url string, size int, ready <-chan struct{}) string {
 	r, err := http.NewRequestWithContext(s.t.Context(), http.MethodGet, fmt.Sprintf("%s?size=%d", url, size), nil)
 	if err != nil {
 		return err.Error()
 	}
+
 	res, err := c.Do(r)
 	if err != nil {
 		return err.Error()
@@ -184,16 +191,17 @@ func (s *fileStory) gets(c *http.Client, url string, size int, ready <-chan stru
 	return checksum(res.Body)
 }
 
-// passes sends a file and gets it back. It returns the speeds in MB/s.
+// passes uploads and downloads a file, and returns the speeds in MB/s.
 func (s *fileStory) passes(c *http.Client, url string, size int) (up, down float64) {
 	s.t.Helper()
 	want := checksum(s.file(size))
 	now := make(chan struct{})
 	close(now)
+
 	speed := func(pass func() string) float64 {
 		began := time.Now()
 		if got := pass(); got != want {
-			s.t.Fatalf("a file arrives with %s, want %s", got, want)
+			s.t.Fatalf("transferred file has %s, want %s", got, want)
 		}
 		return float64(size) / 1e6 / time.Since(began).Seconds()
 	}
@@ -201,30 +209,32 @@ func (s *fileStory) passes(c *http.Client, url string, size int) (up, down float
 		speed(func() string { return s.gets(c, url, size, now) })
 }
 
-// waits has n users get files that they do not read, and n send files that the application does not read. When
-// nothing moves any more, all go on.
-func (s *fileStory) waits(c *http.Client, url string, n int) {
+// stallsTransfers starts n downloads that the clients do not read, and n uploads that the application does
+// not read. Once no more bytes move, it lets all of them finish.
+func (s *fileStory) stallsTransfers(c *http.Client, url string, n int) {
 	s.t.Helper()
-	const size = 12 << 20 // more than fits into all buffers on the way
+	const size = 12 << 20 // larger than all buffers along the path
 	want := checksum(s.file(size))
-	s.goOn = make(chan struct{})
+	s.resume = make(chan struct{})
+
 	var all sync.WaitGroup
 	for range n {
 		all.Go(func() {
-			if got := s.gets(c, url, size, s.goOn); got != want {
-				s.t.Errorf("a slow user gets %s, want %s", got, want)
+			if got := s.gets(c, url, size, s.resume); got != want {
+				s.t.Errorf("slow download has %s, want %s", got, want)
 			}
 		})
 		all.Go(func() {
 			if got := s.sends(c, url+"?wait=1", size); got != want {
-				s.t.Errorf("a slow application gets %s, want %s", got, want)
+				s.t.Errorf("upload to a slow application has %s, want %s", got, want)
 			}
 		})
 	}
 	defer all.Wait()
-	defer close(s.goOn)
+	defer close(s.resume)
+
 	last, still := int64(0), 0
-	harness.Eventually(s.t, harness.DoneWithin, "nothing moves", func() error {
+	harness.Eventually(s.t, harness.DoneWithin, "all transfers have stalled", func() error {
 		if now := s.moved.Load(); now != last {
 			last, still = now, 0
 		} else if still++; still == 20 {

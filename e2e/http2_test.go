@@ -19,8 +19,8 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// TestHTTP2Conformance has h2spec try a node and Go's own server, on which the node is built. The node may fail
-// only what that server fails too and what docs/protocols.md names.
+// TestHTTP2Conformance runs h2spec against a node and against Go's own HTTP/2 server, on which the node is
+// built. The node may fail a case only if Go's server fails it too and docs/protocols.md lists it.
 func TestHTTP2Conformance(t *testing.T) {
 	t.Parallel()
 	program, err := filepath.Abs("../.build/tools/bin/h2spec")
@@ -30,10 +30,11 @@ func TestHTTP2Conformance(t *testing.T) {
 	if _, err := os.Stat(program); err != nil {
 		harness.Lacks(t, "h2spec: make check builds it")
 	}
-	named, err := os.ReadFile("../docs/protocols.md")
+	protocolsPage, err := os.ReadFile("../docs/protocols.md")
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	answer := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		_, _ = io.Copy(io.Discard, r.Body)
 		fmt.Fprintln(w, "an answer of some bytes")
@@ -53,19 +54,20 @@ func TestHTTP2Conformance(t *testing.T) {
 	}
 	m.Run("apply", "-f", file, "--wait")
 
-	var ofNode, ofServer []string
+	var nodeFailures, goServerFailures []string
 	var both sync.WaitGroup
-	both.Go(func() { ofNode = h2spec(t, program, in.Proxy) })
-	both.Go(func() { ofServer = h2spec(t, program, plain.Listener.Addr().String()) })
+	both.Go(func() { nodeFailures = h2spec(t, program, in.Proxy) })
+	both.Go(func() { goServerFailures = h2spec(t, program, plain.Listener.Addr().String()) })
 	both.Wait()
-	for _, failed := range ofNode {
+
+	for _, failed := range nodeFailures {
 		id, _, _ := strings.Cut(failed, " ")
-		if strings.Contains(string(named), "\n- "+failed+"\n") && slices.Contains(ofServer, failed) {
+		if strings.Contains(string(protocolsPage), "\n- "+failed+"\n") && slices.Contains(goServerFailures, failed) {
 			continue
 		}
-		// This machine may have been too slow.
+		// Retry with a longer timeout, because this machine may have been too slow.
 		if len(h2spec(t, program, in.Proxy, "--timeout=20", id)) > 0 {
-			t.Errorf("the node fails %s", failed)
+			t.Errorf("the node fails the h2spec case %s, which is not a documented failure of Go's server", failed)
 		}
 	}
 }
@@ -77,6 +79,7 @@ func h2spec(t *testing.T, program, address string, args ...string) (failed []str
 		t.Error(err)
 		return nil
 	}
+
 	file := filepath.Join(t.TempDir(), "report.xml")
 	out, err := exec.CommandContext(t.Context(), program, append([]string{"--strict", "--tls", "--insecure",
 		"--host=localhost", "--port=" + port, "--junit-report=" + file}, args...)...).CombinedOutput()
@@ -90,11 +93,13 @@ func h2spec(t *testing.T, program, address string, args ...string) (failed []str
 			} `xml:"testcase"`
 		} `xml:"testsuite"`
 	}
+
 	text, readErr := os.ReadFile(file)
 	if readErr != nil || xml.Unmarshal(text, &report) != nil {
-		t.Errorf("h2spec: %v, %v: %s", err, readErr, out)
+		t.Errorf("h2spec produced no readable report (run error %v, read error %v): %s", err, readErr, out)
 		return nil
 	}
+
 	tried := 0
 	for _, s := range report.Suites {
 		for i, c := range s.Cases {
@@ -106,7 +111,7 @@ func h2spec(t *testing.T, program, address string, args ...string) (failed []str
 	}
 	t.Logf("port %s: %d of %d cases pass", port, tried-len(failed), tried)
 	if tried == 0 {
-		t.Errorf("h2spec tried nothing: %s", out)
+		t.Errorf("h2spec ran no cases: %s", out)
 	}
 	return failed
 }

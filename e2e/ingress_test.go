@@ -23,8 +23,9 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev/ca"
 )
 
-// TestIngressInterop has ingresses ask a node about each request, with the configuration that
-// docs/ingress.md shows. Debian's versions are years older than conda-forge's, and behave differently.
+// TestIngressInterop has real ingresses check each request with a node (forward authentication), using the
+// configurations in docs/ingress.md. It tests Debian's and conda-forge's builds, because Debian's are years
+// older and behave differently.
 func TestIngressInterop(t *testing.T) {
 	if os.Getenv("IAPMESH_APPS") == "" {
 		t.Skip("make e2e-apps runs this test")
@@ -33,6 +34,7 @@ func TestIngressInterop(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	m := harness.StartMesh(t)
 	west, east, south := m.In("eu-west"), m.In("us-east"), m.In("ap-south")
 	application := ingressForwardsEcho(m)
@@ -44,6 +46,7 @@ func TestIngressInterop(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	roots := sendsTwoIntermediates(m, "open.localhost")
 	if err := os.MkdirAll(filepath.Join(m.Dir, "var/tmp/nginx"), 0o700); err != nil { // for conda-forge's nginx
 		t.Fatal(err)
@@ -54,20 +57,22 @@ func TestIngressInterop(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	host, first, err := net.SplitHostPort(west.Proxy)
 	if err != nil {
 		t.Fatal(err)
 	}
-	// The provider knows ten ports where users come back to; the nodes have the first three.
+	// The identity provider accepts redirect URIs on ten ports, of which the nodes use the first three.
 	port, err := strconv.Atoi(first)
 	if err != nil {
 		t.Fatal(err)
 	}
-	all := t // the ingresses stay until the end
+
+	parentT := t // the ingresses must outlive their subtests
 	ingresses := map[string]harness.Region{}
 	type example struct {
 		name          string
-		first, second harness.Region // the nodes that it asks
+		first, second harness.Region // the nodes that the ingress checks requests with
 		before, after string
 		replace       []string
 		args          []string
@@ -101,6 +106,7 @@ func TestIngressInterop(t *testing.T) {
 	} {
 		byName[e.name] = e
 	}
+
 	for i, build := range []string{"nginx-debian", "nginx-conda", "caddy-debian", "caddy-conda", "haproxy-debian",
 		"traefik-conda"} {
 		t.Run(build, func(t *testing.T) {
@@ -118,11 +124,13 @@ func TestIngressInterop(t *testing.T) {
 			if err := os.WriteFile(config, []byte(here.Replace(text)), 0o600); err != nil {
 				t.Fatal(err)
 			}
-			args := []string{"SSL_CERT_FILE=" + roots, path} // what Traefik believes
+
+			args := []string{"SSL_CERT_FILE=" + roots, path} // the CAs that Traefik trusts
 			for _, arg := range tc.args {
 				args = append(args, here.Replace(arg))
 			}
-			harness.StartProcess(all, m, "env", args...)
+			harness.StartProcess(parentT, m, "env", args...)
+
 			ana := m.Person("ana")
 			harness.Eventually(t, harness.ReadyWithin, tc.name+" answers", func() error {
 				if a, err := ana.Tries(in, m.Hosts.Echo, "/hello"); err != nil || a.Status != http.StatusUnauthorized {
@@ -130,24 +138,28 @@ func TestIngressInterop(t *testing.T) {
 				}
 				return nil
 			})
+
 			if a := ana.SignsIn(in, m.Hosts.Echo); a.Status != http.StatusOK || a.URL != in.URL(m.Hosts.Echo, "/") {
-				t.Fatalf("arrived at %s: %d %s", a.URL, a.Status, a.Body)
+				t.Fatalf("sign-in ended at %s with status %d, want the application's root and 200: %s", a.URL, a.Status, a.Body)
 			}
 			long := longAddress("/hello?q=")
 			if a := m.Person("ana").SignsInAt(in.URL(m.Hosts.Echo, long)); a.URL != in.URL(m.Hosts.Echo, long) {
-				t.Errorf("a long address: arrived at %.80s: %d %.200s", a.URL, a.Status, a.Body)
+				t.Errorf("sign-in with a long URL ended at %.80s with status %d, want the original URL: %.200s",
+					a.URL, a.Status, a.Body)
 			}
 			if e := ana.IsServed(in); tc.name == "haproxy" && e.ServedBy == "" {
-				t.Error("only there, the application is told all that it is told by a node")
+				t.Error("ServedBy is empty behind HAProxy, want it set: HAProxy is the only ingress that passes on everything a node would send")
 			}
+
 			_, h := sendsRequest(ana, in, http.MethodGet, "", "/hello", nil, http.Header{})
 			if tc.name == "nginx" && !slices.Contains(h["Cache-Control"], "private") {
-				t.Errorf("the response is not private: %q", h["Cache-Control"])
+				t.Errorf("Cache-Control of an allowed response = %q, want private", h["Cache-Control"])
 			}
 			_, h = sendsRequest(m.Person("bob"), in, http.MethodGet, "", "/hello", nil, http.Header{})
 			if tc.name == "nginx" && h.Get("Cache-Control") != "no-store" {
-				t.Errorf("a cache may store the refusal of a stranger: %q", h["Cache-Control"])
+				t.Errorf("Cache-Control of the refusal of an anonymous user = %q, want no-store", h["Cache-Control"])
 			}
+
 			ana.OpensWebSocket(in)
 			reachesTCP(ana, in, application)
 			ana.Asks(in, m.Hosts.Echo, "/private/x", http.StatusForbidden)
@@ -156,7 +168,7 @@ func TestIngressInterop(t *testing.T) {
 			}
 			isRenewed(ana, in)
 			hasATokenForPrograms(ana, in)
-			cannotSpeakForOthers(ana, in)
+			cannotSpoofHeaders(ana, in)
 
 			var own struct{ SID string }
 			if err := json.Unmarshal(ana.Asks(in, m.Hosts.Echo, "/.iapmesh/user", http.StatusOK).Body, &own); err != nil {
@@ -168,30 +180,33 @@ func TestIngressInterop(t *testing.T) {
 		})
 	}
 
-	// A user who signed in at one ingress is signed in at all of them, also when nodes die.
+	// A user who signed in at one ingress is signed in at all of them, even after nodes are killed.
 	ana := m.Person("ana")
 	for _, in := range ingresses {
 		ana.SignsIn(in, m.Hosts.Echo)
 		break
 	}
+
 	east.Kill()
 	for range 3 {
 		for _, in := range ingresses {
 			ana.IsServed(in)
 		}
 	}
+
 	west.Kill()
 	for name, in := range ingresses {
-		if name == "haproxy-debian" { // it also asks a third node
+		if name == "haproxy-debian" { // HAProxy also checks with the third node, which is still running.
 			ana.IsServed(in)
 		} else if a, err := ana.Tries(in, m.Hosts.Echo, "/hello"); err != nil || a.Status < http.StatusInternalServerError {
-			t.Errorf("%s has no node that answers: %d %s, %v", name, a.Status, a.Body, err)
+			t.Errorf("%s with all its nodes killed: status = %d, body %s, error %v; want a 5xx status",
+				name, a.Status, a.Body, err)
 		}
 	}
 }
 
-// sendsRequest sends a request as a program with more headers; host is the one in the request, and the address is
-// echo's.
+// sendsRequest sends a request with the given headers to the echo application's address, as a non-browser
+// client would. If host is not empty, it overrides the Host header.
 func sendsRequest(p *harness.Person, in harness.Region, method, host, path string, body []byte, headers http.Header) (harness.Answer, http.Header) {
 	p.T.Helper()
 	r, err := http.NewRequestWithContext(p.T.Context(), method, in.URL(p.Mesh.Hosts.Echo, path), bytes.NewReader(body))
@@ -199,6 +214,7 @@ func sendsRequest(p *harness.Person, in harness.Region, method, host, path strin
 		p.T.Fatal(err)
 	}
 	r.Host, r.Header = host, headers
+
 	res, err := p.Streams.Do(r)
 	if err != nil {
 		p.T.Fatal(err)
@@ -211,116 +227,129 @@ func sendsRequest(p *harness.Person, in harness.Region, method, host, path strin
 	return a, res.Header
 }
 
-// isRenewed gets a new session by the cookie that renews it.
+// isRenewed checks that the renewal cookie alone yields a new session.
 func isRenewed(p *harness.Person, in harness.Region) {
 	p.T.Helper()
 	c, ok := p.Browser.Cookie(in.URL(p.Mesh.Hosts.Echo, "/"), "__Host-iapmesh_renewal")
 	if !ok {
-		p.T.Fatalf("%s has no cookie that renews the session", p.Username)
+		p.T.Fatalf("%s has no renewal cookie after sign-in", p.Username)
 	}
+
 	other := p.Mesh.Person("ana") // another browser
 	a, h := sendsRequest(other, in, http.MethodGet, "", "/hello", nil, http.Header{"Cookie": {c.Name + "=" + c.Value}})
 	if got := h["Set-Cookie"]; a.Status != http.StatusOK || len(got) != 1 ||
 		!strings.HasPrefix(got[0], "__Host-iapmesh_session=") {
-		p.T.Errorf("without a session, but with %s: %d, cookies %q", c.Name, a.Status, got)
+		p.T.Errorf("request with only %s: status = %d, Set-Cookie = %q; want 200 and one session cookie",
+			c.Name, a.Status, got)
 	}
 }
 
-// hasATokenForPrograms sends the session's token as programs do that need Authorization for the application.
+// hasATokenForPrograms checks that git is prompted for a password, and that a client can send the session
+// token in Proxy-Authorization when the application needs the Authorization header itself.
 func hasATokenForPrograms(p *harness.Person, in harness.Region) {
 	p.T.Helper()
 	program := p.Mesh.Person("ana") // without cookies
 	a, h := sendsRequest(program, in, http.MethodGet, "", "/hello", nil, http.Header{"User-Agent": {"git/2.39.5"}})
 	if got := strings.Join(h["Www-Authenticate"], ", "); a.Status != http.StatusUnauthorized ||
 		!strings.HasPrefix(got, `Basic realm="iapmesh"`) {
-		p.T.Errorf("git is not asked for a password: %d, %q", a.Status, got)
+		p.T.Errorf("anonymous git request: status = %d, WWW-Authenticate = %q; want 401 and a Basic challenge",
+			a.Status, got)
 	}
+
 	c, _ := p.Browser.Cookie(in.URL(p.Mesh.Hosts.Echo, "/"), "__Host-iapmesh_session")
 	a, _ = sendsRequest(program, in, http.MethodGet, "", "/hello", nil, http.Header{
 		"Proxy-Authorization": {"Bearer " + c.Value}, "Authorization": {"Basic YTpi"}})
 	var e app.Echo
 	if err := json.Unmarshal(a.Body, &e); err != nil || !e.Verified || e.Headers.Get("Authorization") != "Basic YTpi" ||
 		len(e.Headers["Proxy-Authorization"]) > 0 {
-		p.T.Errorf("with a token in Proxy-Authorization: %d %s, %v", a.Status, a.Body, err)
+		p.T.Errorf("token in Proxy-Authorization: status %d, body %s, error %v; want a verified request that keeps Authorization and drops Proxy-Authorization",
+			a.Status, a.Body, err)
 	}
 }
 
-// cannotSpeakForOthers tries to mislead the ingress, the node and the application by headers.
-func cannotSpeakForOthers(p *harness.Person, in harness.Region) {
+// cannotSpoofHeaders tries to mislead the ingress, the node and the application with forged headers.
+func cannotSpoofHeaders(p *harness.Person, in harness.Region) {
 	p.T.Helper()
 	a, _ := sendsRequest(p, in, http.MethodPost, "", "/hello", make([]byte, 300_000), http.Header{
 		"X-Iapmesh-Jwt-Assertion": {"forged", "forged"}, "Proxy-Authorization": {"Basic YTpi"},
 		"Cookie": {"a=1"}, "Authorization": {"Basic YTpi"}, "X_Iapmesh_Jwt-Assertion": {"forged"},
-		"X-Forwarded-For": {"192.0.2.1"}, "X-Real-Ip": {"192.0.2.1"}, "Forwarded": {"for=192.0.2.1"}, // which may not
+		// 192.0.2.1 is denied, so trusting these headers would fail the request.
+		"X-Forwarded-For": {"192.0.2.1"}, "X-Real-Ip": {"192.0.2.1"}, "Forwarded": {"for=192.0.2.1"},
 	})
 	var e app.Echo
 	if err := json.Unmarshal(a.Body, &e); err != nil || a.Status != http.StatusOK {
-		p.T.Fatalf("a form with forged headers: %d %s, %v", a.Status, a.Body, err)
+		p.T.Fatalf("POST with forged headers: status = %d, body %s, error %v; want 200", a.Status, a.Body, err)
 	}
 	for name, values := range e.Headers {
 		if strings.Contains(name, "_") && values[0] != "" {
-			p.T.Errorf("the application got %s: %q, which it may read with dashes", name, values)
+			p.T.Errorf("the application received the header %s: %q, want it dropped because underscores may be read as dashes",
+				name, values)
 		}
 	}
 	if !e.Verified || e.Claims.Email != p.Username || e.BodyBytes != 300_000 || len(e.Headers[app.AssertionHeader]) != 1 ||
 		len(e.Headers["Proxy-Authorization"])+len(e.Headers["Upgrade"]) > 0 ||
 		e.Headers.Get("Cookie") != "a=1" || e.Headers.Get("Authorization") != "Basic YTpi" {
-		p.T.Errorf("the application saw %+v", e)
+		p.T.Errorf("the application received %+v, want the user's single verified assertion, the full body, the original Cookie and Authorization, and no Proxy-Authorization or Upgrade",
+			e)
 	}
 
-	// Over another protocol, the application would get requests that nobody has decided on.
+	// After an upgrade to h2c, the application would receive requests that were never authorized.
 	a, _ = sendsRequest(p, in, http.MethodGet, "", "/hello", nil, http.Header{"Connection": {"Upgrade"},
 		"Upgrade": {"h2c"}, "Http2-Settings": {"AAMAAABkAAQAoAAAAAIAAAAA"}})
 	e = app.Echo{}
 	if err := json.Unmarshal(a.Body, &e); a.Status == http.StatusOK && (err != nil || len(e.Headers["Upgrade"]) > 0) ||
 		a.Status == http.StatusSwitchingProtocols {
-		p.T.Errorf("the application was asked for another protocol: %d %+v", a.Status, e)
+		p.T.Errorf("h2c upgrade: status = %d, the application received %+v; want the Upgrade header not forwarded",
+			a.Status, e)
 	}
 
 	a, _ = sendsRequest(p, in, http.MethodGet, "", "/hello", nil, http.Header{"Connection": {"X-Iapmesh-Jwt-Assertion"}})
 	e = app.Echo{}
 	if err := json.Unmarshal(a.Body, &e); err != nil || len(e.Headers["X-Iapmesh-Jwt-Assertion"]) != 1 {
-		p.T.Errorf("the user has named the assertion away: %d %s", a.Status, a.Body)
+		p.T.Errorf("Connection header that names the assertion: status %d, body %s; want the assertion still delivered",
+			a.Status, a.Body)
 	}
 
-	for _, n := range []int{50, 64, 75, 95} { // the answer to the ingress names them all
+	for _, n := range []int{50, 64, 75, 95} { // The node's response to the ingress lists each of these headers.
 		many := http.Header{}
 		for i := range n {
 			many.Set(fmt.Sprintf("X-Iapmesh-%d", i), "x")
 		}
 		if a, _ := sendsRequest(p, in, http.MethodGet, "", "/private/x", nil, many); a.Status < http.StatusBadRequest {
-			p.T.Errorf("with %d headers: %d %s", n, a.Status, a.Body)
+			p.T.Errorf("/private/x with %d forged X-Iapmesh headers: status = %d, want a refusal: %s", n, a.Status, a.Body)
 		}
 		if a, _ := sendsRequest(p, in, http.MethodGet, "", "/hello", nil, many); n < 64 && a.Status != http.StatusOK {
-			p.T.Errorf("with %d headers: %d %s", n, a.Status, a.Body)
+			p.T.Errorf("/hello with %d forged X-Iapmesh headers: status = %d, want 200: %s", n, a.Status, a.Body)
 		}
 	}
 
 	for _, path := range []string{"//private/x", "/x/../private/x", "/./private/x", "/%70rivate/x", "/private%2fx",
 		"/%2fprivate/x", "/private;a/x", "/PRIVATE/x", "/.iapmesh/../private/x", "/.iapmesh/%2e%2e/private/x"} {
 		if a, _ := sendsRequest(p, in, http.MethodGet, "", path, nil, http.Header{}); a.Status < http.StatusBadRequest {
-			p.T.Errorf("%s: %d %s", path, a.Status, a.Body)
+			p.T.Errorf("GET %s: status = %d, want a refusal: %s", path, a.Status, a.Body)
 		}
 	}
 
-	// By the form that the ingress does not use, users can only harm themselves.
+	// A user who forges the original-URL headers that this ingress does not set can only get their own request
+	// refused.
 	if a, _ := sendsRequest(p, in, http.MethodGet, "", "/private/x", nil, http.Header{
 		"X-Original-Url": {"https://" + p.Mesh.Hosts.Echo + "/"}, "X-Original-Method": {"GET"},
 		"X-Forwarded-Uri": {"/"}, "X-Forwarded-Method": {"GET"},
 	}); a.Status != http.StatusBadRequest && a.Status != http.StatusForbidden {
-		p.T.Errorf("with a forged address: %d %s", a.Status, a.Body)
+		p.T.Errorf("/private/x with a forged original URL: status = %d, want 400 or 403: %s", a.Status, a.Body)
 	}
 
-	// Nor by naming a host that is open to everybody, which the ingress does not serve.
+	// Naming a public host that the ingress does not serve must not bypass the rules either.
 	_, port, _ := net.SplitHostPort(in.Proxy)
 	if a, _ := sendsRequest(p, in, http.MethodGet, "open.localhost:"+port, "/private/x", nil, nil); a.Status == http.StatusOK &&
 		len(a.Body) > 0 {
-		p.T.Errorf("as another host: %d %s", a.Status, a.Body)
+		p.T.Errorf("/private/x with the Host of a public route: status = %d, body %s; want no content from the application",
+			a.Status, a.Body)
 	}
 }
 
-// ingressForwardsEcho takes the upstreams from the route echo, for an ingress forwards to it, and returns the
-// application's address. Nobody may open its /private/, or come from
+// ingressForwardsEcho removes the upstreams from the echo route, because the ingress forwards to the
+// application itself, and returns the application's address. It also denies /private/ and all requests from
 // 192.0.2.1.
 func ingressForwardsEcho(m *harness.DevMesh) string {
 	m.T.Helper()
@@ -328,12 +357,14 @@ func ingressForwardsEcho(m *harness.DevMesh) string {
 	if err != nil {
 		m.T.Fatal(err)
 	}
+
 	upstreams := regexp.MustCompile(`upstreams:\n(?:- \{url: http://(\S+), region: .*\n)+`)
 	found := upstreams.FindString(string(text))
 	application := regexp.MustCompile(`http://([^, ]+), region: eu-west`).FindStringSubmatch(found)
 	if application == nil {
-		m.T.Fatalf("no upstream of echo in\n%s", text)
+		m.T.Fatalf("found no eu-west upstream of the echo route in:\n%s", text)
 	}
+
 	changed := strings.NewReplacer(found, "deny: [{anyone: true, paths: [/private/]}, {anyone: true, ips: [192.0.2.1/32]}]\n",
 		"name: mesh\n", "name: mesh\ningresses: [127.0.0.0/8]\n").Replace(string(text)) + `
 ---
@@ -356,7 +387,8 @@ allow: [{authenticated: true}]
 	return application[1]
 }
 
-// program finds an ingress: that of this machine, or the one that make e2e-apps has installed from conda-forge.
+// program returns the path of a program: the system's if from is "debian", and otherwise the one that make
+// e2e-apps installed from conda-forge.
 func program(t *testing.T, name, from string) string {
 	t.Helper()
 	if from == "debian" {
@@ -373,27 +405,29 @@ func program(t *testing.T, name, from string) string {
 	return path
 }
 
-// examples are those of a guide in one language.
+// examples returns a guide's configuration examples for the named ingress.
 func examples(t *testing.T, guide, name string) []string {
 	t.Helper()
 	language := map[string]string{"nginx": "nginx", "caddy": "caddyfile", "haproxy": "haproxy", "traefik": "yml"}[name]
 	var found []string
 	for _, m := range regexp.MustCompile("(?ms)^```"+language+"\n(.*?)^```$").FindAllStringSubmatch(guide, -1) {
-		if !strings.HasPrefix(m[1], "static_resources:") { // Envoy's
+		if !strings.HasPrefix(m[1], "static_resources:") { // Skip Envoy's example, which is also YAML.
 			found = append(found, m[1])
 		}
 	}
 	if len(found) == 0 {
-		t.Fatalf("no example for %s", name)
+		t.Fatalf("the guide has no example for %s", name)
 	}
 	return found
 }
 
-// reachesTCP connects to an application as iapmesh connect does, and speaks HTTP with it.
+// reachesTCP opens a TCP tunnel to an application as iapmesh connect does, and sends an HTTP request
+// through it.
 func reachesTCP(p *harness.Person, in harness.Region, application string) {
 	p.T.Helper()
 	ctx, cancel := context.WithTimeout(p.T.Context(), harness.RequestWithin)
 	defer cancel()
+
 	_, port, _ := net.SplitHostPort(application)
 	c, _, err := websocket.Dial(ctx, in.URL(p.Mesh.Hosts.Echo, "/.iapmesh/tcp/"+port), &websocket.DialOptions{
 		HTTPClient: p.Streams})
@@ -401,10 +435,11 @@ func reachesTCP(p *harness.Person, in harness.Region, application string) {
 		p.T.Fatalf("connect to %s: %v", application, err)
 	}
 	defer c.CloseNow()
+
 	if err := c.Write(ctx, websocket.MessageBinary, []byte("GET /hello HTTP/1.0\r\n\r\n")); err != nil {
 		p.T.Fatal(err)
 	}
 	if _, got, err := c.Read(ctx); !strings.HasPrefix(string(got), "HTTP/1.") {
-		p.T.Errorf("%s answers %q, %v", application, got, err)
+		p.T.Errorf("response from %s through the tunnel = %q, error %v; want an HTTP response", application, got, err)
 	}
 }

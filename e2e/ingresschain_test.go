@@ -17,9 +17,10 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// sendsTwoIntermediates gives the nodes a chain like that of Let's Encrypt: the mesh's development CA is
-// cross-signed by another one, which a root has signed. It returns the file of this root. newHost is
-// the last one that a route has got: dev replaces the chain for it.
+// sendsTwoIntermediates gives the nodes a certificate chain like Let's Encrypt's: the development CA is
+// cross-signed by an intermediate CA, which a new root has signed. It returns the path of that root.
+// newHost is the host most recently added to a route; iapmesh dev replaces the chain for it, so the
+// function waits for that first.
 func sendsTwoIntermediates(m *harness.DevMesh, newHost string) (roots string) {
 	t := m.T
 	t.Helper()
@@ -31,10 +32,12 @@ func sendsTwoIntermediates(m *harness.DevMesh, newHost string) (roots string) {
 		}
 		return pair.Leaf.VerifyHostname(newHost)
 	})
+
 	own, err := x509.ParseCertificate(pair.Certificate[1])
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	root, rootKey := newAuthority(t, "root")
 	middle, middleKey := newAuthority(t, "intermediate")
 	sign := func(c, by *x509.Certificate, key *ecdsa.PrivateKey) []byte {
@@ -53,9 +56,11 @@ func sendsTwoIntermediates(m *harness.DevMesh, newHost string) (roots string) {
 		}
 		return text
 	}
+
 	roots, pool := filepath.Join(m.Dir, "ingress-roots.pem"), x509.NewCertPool()
 	pool.AppendCertsFromPEM(write(roots, sign(root, root, rootKey)))
 	write(file, pair.Certificate[0], sign(own, middle, middleKey), sign(middle, root, rootKey))
+
 	dialer := tls.Dialer{Config: &tls.Config{ServerName: m.Hosts.SignIn, RootCAs: pool}}
 	for _, r := range m.Regions {
 		harness.Eventually(t, harness.DoneWithin, r.Name+" sends the longer chain", func() error {
@@ -69,7 +74,7 @@ func sendsTwoIntermediates(m *harness.DevMesh, newHost string) (roots string) {
 	return roots
 }
 
-// newAuthority makes the template of a CA's certificate, and its key.
+// newAuthority returns a CA certificate template and its key.
 func newAuthority(t testing.TB, name string) (*x509.Certificate, *ecdsa.PrivateKey) {
 	t.Helper()
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)

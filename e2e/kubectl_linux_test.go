@@ -15,23 +15,25 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// kubectlStory is a real cluster behind the mesh, set up as docs/kubernetes-access.md says. Only us-east
-// reaches the cluster, and users come to eu-west. Their programs run on the cluster's machine, from which
-// only the nodes' ports lead out.
+// kubectlStory is a real Kubernetes cluster behind the mesh, set up as docs/kubernetes-access.md describes.
+// Only us-east can reach the cluster, and users connect to eu-west. Their tools run on the cluster's
+// machine, from which only the nodes' ports are reachable.
 type kubectlStory struct {
 	t        *testing.T
 	mesh     *harness.DevMesh
-	cluster  *harness.KubeCluster // as its administrator, without the mesh
-	ana, bob *harness.KubeCluster // ana may write, and bob only read
+	cluster  *harness.KubeCluster // direct access as the cluster's administrator, bypassing the mesh
+	ana, bob *harness.KubeCluster // ana may write; bob may only read
 }
 
 const kubeHost = "prod.localhost"
 
-// TestKubectl has only an API server. TestKubectlWithPods has the rest.
+// TestKubectl covers what needs only an API server. TestKubectlWithPods covers the features that need
+// running pods.
 func TestKubectl(t *testing.T) {
 	t.Parallel()
 	cluster := harness.StartKubeAPI(t)
 	s := startKubectlStory(t, cluster, cluster.MakesToken)
+
 	s.actsAsTheUser()
 	s.ana.Does("kubectl run web --image registry.example.com/pause:1")
 	s.readsOnly("exec web -- true", "get --raw /api/v1/namespaces/default/pods/web/proxy/", "delete pod web")
@@ -39,11 +41,14 @@ func TestKubectl(t *testing.T) {
 		iapmesh kubeconfig --all --merge >&2; kubectl config get-contexts mine -o name
 		kubectl --context $(kubectl config get-contexts -o name | grep -vx mine) get pods -o name`,
 		"mine\npod/web")
+
 	s.refusesUnrecordedSPDY()
 	s.watchesByWebSocket()
 	s.usesTheTokenOfAProxy()
+
 	watch := s.opens("kubectl get pods --watch -o name", "pod/web")
 	s.revokes(watch)
+
 	doctorSays(s.mesh, "it accepts a request with the route's headers")
 	cluster.Does("kubectl delete clusterrolebinding iapmesh-gateway")
 	doctorSays(s.mesh, "it does not let the route's credential impersonate users")
@@ -51,7 +56,8 @@ func TestKubectl(t *testing.T) {
 
 const onlySPDY = "export KUBECTL_REMOTE_COMMAND_WEBSOCKETS=false KUBECTL_PORT_FORWARD_WEBSOCKETS=false; "
 
-// refusesUnrecordedSPDY needs a pod that has a machine, but no kubelet.
+// refusesUnrecordedSPDY checks that kubectl exec over SPDY is refused on a route that records output. It
+// needs a pod that is assigned to a node, but no kubelet.
 func (s *kubectlStory) refusesUnrecordedSPDY() {
 	s.t.Helper()
 	s.cluster.Does(`echo '{apiVersion: v1, kind: Node, metadata: {name: absent},
@@ -60,7 +66,8 @@ func (s *kubectlStory) refusesUnrecordedSPDY() {
 	s.ana.Refuses(onlySPDY+"kubectl exec placed -- true", "iapmesh: This route records the output of commands")
 }
 
-// runsCommandsBySPDY has the route record no content for a while.
+// runsCommandsBySPDY temporarily turns off content recording, and checks that kubectl exec then works over
+// SPDY.
 func (s *kubectlStory) runsCommandsBySPDY() {
 	s.t.Helper()
 	route := s.cluster.Dir + "/route.yaml"
@@ -71,7 +78,7 @@ func (s *kubectlStory) runsCommandsBySPDY() {
 	s.mesh.Run("apply", "-f", route, "--wait")
 }
 
-// watchesByWebSocket is what a dashboard of a reader does.
+// watchesByWebSocket opens a watch over a WebSocket as a read-only user, as a dashboard would.
 func (s *kubectlStory) watchesByWebSocket() {
 	s.t.Helper()
 	url := s.mesh.In("eu-west").URL(kubeHost, "")
@@ -89,11 +96,12 @@ func TestKubectlWithPods(t *testing.T) {
 	cluster.Await("the machine is ready",
 		"kubectl wait --for=condition=Ready node/node && kubectl get serviceaccount default")
 	cluster.Does("sh images.sh")
+
 	s := startKubectlStory(t, cluster, func() {
 		cluster.Await("the Secret has a token",
 			"kubectl -n kube-system get secret iapmesh-gateway -o jsonpath={.data.token} | grep .")
 	})
-	s.bob.Does("kubectl get pods") // by the guide's role alone
+	s.bob.Does("kubectl get pods") // allowed by the guide's role alone
 	s.actsAsTheUser()
 
 	s.ana.Write("web/Chart.yaml", "{apiVersion: v2, name: web, version: 1.0.0}")
@@ -104,13 +112,16 @@ func TestKubectlWithPods(t *testing.T) {
 	s.prints(s.ana, "helm install web ./web --wait >/dev/null; helm list -q", "web")
 	s.prints(s.bob, "kubectl logs web", "started")
 	s.prints(s.ana, "echo 6 7 | kubectl exec -i web -- sh -c 'read a b; echo $((a * b)); exit 3' || echo $?", "42\n3")
-	// At the end of its input, script would type a character, which the terminal echoes.
+	// script reads from a FIFO, because at the end of its input it would type a character that the terminal
+	// echoes.
 	s.prints(s.ana, `mkfifo keys; script <>keys -qec 'stty cols 132 rows 43
 		kubectl exec -it web -- sh -c "test -t 1 && echo in a termi\\nal"' /dev/null`, "in a terminal")
+
 	s.ana.Does(`head -c 20M /dev/urandom >up; kubectl cp up web:/tmp/file; kubectl cp web:/tmp/file down; cmp up down`)
 	s.prints(s.ana, "kubectl get --raw /api/v1/namespaces/default/pods/web:8080/proxy/", "served")
 	s.readsOnly("exec web -- true", "attach web", "port-forward web 18081:8080", "cp web:/tmp/file other",
 		"get --raw /api/v1/namespaces/default/pods/web:8080/proxy/")
+
 	s.ana.Does("cp -r web other; sed -i 's/{name: web}/{name: other}/' other/templates/pod.yaml")
 	s.ana.Does("helm install other ./other; helm upgrade other ./other; helm uninstall other --wait")
 	s.servesAService()
@@ -126,15 +137,17 @@ func TestKubectlWithPods(t *testing.T) {
 	}
 	s.prints(s.ana, "curl -sS http://127.0.0.1:18080/", "served")
 	s.prints(s.ana, "curl -sS http://127.0.0.1:18082/", "served")
+
 	took := s.revokes(streams...)
 	t.Logf("the last of %d streams ended %s after the revocation was in force", len(streams), took)
 	if took > time.Second {
-		t.Errorf("a stream lasted %s longer than the session", took)
+		t.Errorf("a stream stayed open for %s after the revocation, want at most 1s", took)
 	}
 	s.isRecorded()
 }
 
-// guideBlock returns block n of the code below a heading of the guide, with the groups of iapmesh dev.
+// guideBlock returns the nth code block below a heading of the guide, adapted to the groups and regions of
+// iapmesh dev.
 func guideBlock(t *testing.T, heading string, n int) string {
 	t.Helper()
 	page, err := os.ReadFile("../docs/kubernetes-access.md")
@@ -148,7 +161,8 @@ func guideBlock(t *testing.T, heading string, n int) string {
 		Replace(blocks[n][1])
 }
 
-// startKubectlStory follows the guide. awaitToken returns when the Secret of the mesh has its token.
+// startKubectlStory follows the guide's setup steps. awaitToken must block until the mesh's Kubernetes
+// Secret has its token.
 func startKubectlStory(t *testing.T, cluster *harness.KubeCluster, awaitToken func()) *kubectlStory {
 	t.Helper()
 	m := harness.StartMesh(t)
@@ -157,6 +171,7 @@ func startKubectlStory(t *testing.T, cluster *harness.KubeCluster, awaitToken fu
 		forwardOutOfCluster(cluster, r.API)
 		forwardOutOfCluster(cluster, r.Proxy)
 	}
+
 	cluster.Does("echo 127.0.0.1 " + kubeHost + " >>/etc/hosts\n" + guideBlock(t, "Set up the cluster", 0))
 	awaitToken()
 	cluster.Does("export IAPMESH_PROFILE=" + m.Profile + "\n" +
@@ -186,7 +201,8 @@ func startKubectlStory(t *testing.T, cluster *harness.KubeCluster, awaitToken fu
 	return s
 }
 
-// forwardOutOfCluster has an address of the machine's loopback lead to the same address of the test's.
+// forwardOutOfCluster forwards a loopback address on the cluster's machine to the same address in the
+// test's network.
 func forwardOutOfCluster(k *harness.KubeCluster, address string) {
 	k.T.Helper()
 	var l net.Listener
@@ -196,17 +212,18 @@ func forwardOutOfCluster(k *harness.KubeCluster, address string) {
 	}); err != nil {
 		k.T.Fatal(err)
 	}
-	joinAll(k.T, l, func() (net.Conn, error) { return net.Dial("tcp", address) })
+	forwardConnections(k.T, l, func() (net.Conn, error) { return net.Dial("tcp", address) })
 }
 
-// forwardIntoCluster returns an address of the test's loopback that leads to an address of the machine.
+// forwardIntoCluster returns a loopback address in the test's network that forwards to an address on the
+// cluster's machine.
 func forwardIntoCluster(k *harness.KubeCluster, address string) string {
 	k.T.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		k.T.Fatal(err)
 	}
-	joinAll(k.T, l, func() (conn net.Conn, err error) {
+	forwardConnections(k.T, l, func() (conn net.Conn, err error) {
 		err = k.InNetwork(func() (err error) {
 			conn, err = net.Dial("tcp", address)
 			return err
@@ -216,11 +233,12 @@ func forwardIntoCluster(k *harness.KubeCluster, address string) string {
 	return l.Addr().String()
 }
 
-// joinAll connects each connection of a listener to a new one, until the test ends.
-func joinAll(t *testing.T, l net.Listener, dial func() (net.Conn, error)) {
+// forwardConnections forwards each connection that l accepts to a new connection from dial, until the test
+// ends.
+func forwardConnections(t *testing.T, l net.Listener, dial func() (net.Conn, error)) {
 	t.Cleanup(func() { _ = l.Close() })
 	pass := func(to, from net.Conn) {
-		_, _ = io.Copy(to, from) // however it ends
+		_, _ = io.Copy(to, from) // close on EOF and on errors alike
 		_ = to.Close()
 	}
 	go func() {
@@ -243,20 +261,21 @@ func joinAll(t *testing.T, l net.Listener, dial func() (net.Conn, error)) {
 func (s *kubectlStory) prints(user *harness.KubeCluster, script, want string) {
 	s.t.Helper()
 	if got := user.Does(script); got != want {
-		s.t.Errorf("%s: %q, want %q", script, got, want)
+		s.t.Errorf("output of %s = %q, want %q", script, got, want)
 	}
 }
 
-// isRefused runs kubectl, which must print a sentence of the mesh. It returns the request's id.
+// isRefused runs kubectl, which must fail with the mesh's error message. It returns the request ID.
 func (s *kubectlStory) isRefused(user *harness.KubeCluster, args, why string) string {
 	s.t.Helper()
 	out, err := user.Try("exec 2>&1; kubectl " + args)
 	found := regexp.MustCompile(`iapmesh: .*` + why + `.* Request ([0-9a-f]{32})`).FindStringSubmatch(out)
 	if err == nil || found == nil {
-		s.t.Fatalf("kubectl %s: want a refusal with %q, got %v: %s", args, why, err == nil, out)
+		s.t.Fatalf("kubectl %s: want a refusal that matches %q, got success = %v and output: %s",
+			args, why, err == nil, out)
 	}
 	if strings.Contains(out, ": unknown") {
-		s.t.Errorf("kubectl %s does not understand the refusal: %s", args, out)
+		s.t.Errorf("kubectl %s reports the refusal as an unknown error, want it understood: %s", args, out)
 	}
 	return found[1]
 }
@@ -271,10 +290,10 @@ func (s *kubectlStory) actsAsTheUser() {
 		}
 	}
 	s.isRefused(s.bob, "get secrets --as bob --as-group system:masters", "--as")
-	s.bob.Refuses("kubectl get secrets", `User "iapmesh:dev/`) // by RBAC
+	s.bob.Refuses("kubectl get secrets", `User "iapmesh:dev/`) // refused by Kubernetes RBAC
 }
 
-// readsOnly has the mesh refuse bob what the cluster would allow.
+// readsOnly makes bob a cluster admin, and checks that the mesh still refuses the given kubectl commands.
 func (s *kubectlStory) readsOnly(commands ...string) {
 	s.t.Helper()
 	s.cluster.Does("kubectl create clusterrolebinding all --clusterrole cluster-admin --group iapmesh:dev/finance")
@@ -287,11 +306,12 @@ func (s *kubectlStory) readsOnly(commands ...string) {
 	}
 }
 
-// opens runs a command of ana until it has printed a text. The channel says when it has ended.
+// opens starts a script as ana and waits until it prints text. The returned channel receives the time at
+// which the script exits.
 func (s *kubectlStory) opens(script, text string) <-chan time.Time {
 	s.t.Helper()
 	file, ended := filepath.Join(s.t.TempDir(), "out"), make(chan time.Time, 1)
-	go func() { // it ends with the machine at the latest
+	go func() { // The script exits at the latest when the cluster's machine stops.
 		_, _ = s.ana.Try("exec >" + file + " 2>&1; " + script)
 		ended <- time.Now()
 	}()
@@ -304,14 +324,16 @@ func (s *kubectlStory) opens(script, text string) <-chan time.Time {
 	return ended
 }
 
-// revokes revokes ana, and returns how much longer her streams lasted.
+// revokes revokes ana's sessions, and returns the longest time that one of her streams stayed open
+// afterwards.
 func (s *kubectlStory) revokes(streams ...<-chan time.Time) (longest time.Duration) {
 	s.t.Helper()
 	for i, ended := range streams {
 		if len(ended) > 0 {
-			s.t.Fatalf("stream %d has ended too early", i)
+			s.t.Fatalf("stream %d ended before the revocation, want it still open", i)
 		}
 	}
+
 	s.mesh.Run("revoke", "user", "ana@example.com", "--wait")
 	revoked := time.Now()
 	for i, ended := range streams {
@@ -319,15 +341,16 @@ func (s *kubectlStory) revokes(streams ...<-chan time.Time) (longest time.Durati
 		case at := <-ended:
 			longest = max(longest, at.Sub(revoked))
 		case <-time.After(harness.EndWithin):
-			s.t.Fatalf("stream %d outlasts the revocation", i)
+			s.t.Fatalf("stream %d is still open after the revocation, want it closed", i)
 		}
 	}
+
 	s.isRefused(s.ana, "get pods", "iapmesh login "+kubeHost)
-	s.isRefused(s.ana, "get pods --cache-dir empty", "iapmesh login "+kubeHost) // it begins with discovery
+	s.isRefused(s.ana, "get pods --cache-dir empty", "iapmesh login "+kubeHost) // with an empty cache, kubectl starts with API discovery
 	return longest
 }
 
-// servesAService lets a service in by its key.
+// servesAService checks that a service can use kubectl with its key.
 func (s *kubectlStory) servesAService() {
 	s.t.Helper()
 	route, key := s.cluster.Dir+"/route.yaml", s.cluster.Dir+"/ci.key"
@@ -339,7 +362,8 @@ func (s *kubectlStory) servesAService() {
 		"kubectl --kubeconfig ci.yaml auth whoami -o jsonpath={.status.userInfo.username}", "iapmesh:service/ci")
 }
 
-// isRecorded finds the command in a terminal, and its output.
+// isRecorded checks that the audit log has the command that ran in a terminal, and a recording of its
+// output.
 func (s *kubectlStory) isRecorded() {
 	s.t.Helper()
 	id := ""
@@ -353,9 +377,10 @@ func (s *kubectlStory) isRecorded() {
 		}
 		return fmt.Errorf("not among %d bytes: %w", len(out), err)
 	})
+
 	harness.Says(&s.mesh.CommandLine, false, "in a terminal", "audit", "recording", id)
 	if cast := s.mesh.Run("audit", "recording", id); !regexp.MustCompile(`132x43|"width": ?132`).MatchString(cast) {
-		s.t.Errorf("the recording lacks the size of the terminal: %s", cast)
+		s.t.Errorf("the recording does not have the terminal size 132x43: %s", cast)
 	}
 	s.mesh.VerifiesAuditLog()
 }

@@ -13,7 +13,8 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// usesTheTokenOfAProxy adds a proxy with a token of its own to eu-west, whose first proxy has none.
+// usesTheTokenOfAProxy adds a proxy that has its own Kubernetes token to eu-west, whose first proxy has
+// none. Only the new proxy can serve the route.
 func (s *kubectlStory) usesTheTokenOfAProxy() {
 	s.t.Helper()
 	const host = "own.localhost"
@@ -22,6 +23,7 @@ func (s *kubectlStory) usesTheTokenOfAProxy() {
 	k.Does("echo 127.0.0.1 " + host + " >>/etc/hosts; kubectl -n kube-system create token iapmesh-gateway >own.token")
 	k.Write("own-node.yaml", fmt.Sprintf("kubernetes_tokens: [{name: own, url: %q, ca_file: %q, token_file: %q}]",
 		server.URL, k.Dir+"/front.crt", k.Dir+"/own.token"))
+
 	inside := harness.JoinFourthNode(s.t, s.mesh, "--config", k.Dir+"/own-node.yaml")
 	forwardOutOfCluster(k, inside.Proxy)
 	k.Write("own-route.yaml", fmt.Sprintf("{kind: Route, name: own, hosts: [%s], kubernetes: {proxy_token: own}, "+
@@ -45,7 +47,8 @@ func (s *kubectlStory) usesTheTokenOfAProxy() {
 	s.mesh.Run("delete", "route", "own", "--wait")
 }
 
-// frontOfCluster passes requests on to the API server, whose own certificate has no address that nodes reach.
+// frontOfCluster starts a reverse proxy in front of the API server, because the API server's certificate
+// covers no address that the nodes can reach.
 func (s *kubectlStory) frontOfCluster() *httptest.Server {
 	roots := x509.NewCertPool()
 	roots.AppendCertsFromPEM([]byte(s.cluster.Does("cat ca.crt")))

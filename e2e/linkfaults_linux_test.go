@@ -23,7 +23,7 @@ type order struct {
 	size               int
 	chunked, webSocket bool
 	stream             bool          // the application sends the response header at once
-	release            chan struct{} // unless nil, the application waits for it
+	release            chan struct{} // if not nil, the application waits for this channel before it responds
 	arrivals           atomic.Int64
 }
 
@@ -38,7 +38,7 @@ func ordersOfEachKind() []*order {
 	}
 }
 
-// orderApp is the part of the application that echoes orders.
+// orderApp is the part of the test application that echoes orders and counts how often each one arrives.
 type orderApp struct{ byID sync.Map }
 
 func (a *orderApp) before(next http.Handler) http.Handler {
@@ -68,7 +68,8 @@ func (a *orderApp) before(next http.Handler) http.Handler {
 	})
 }
 
-// delay makes regions distant on request, because proxies only open extra connections to distant proxies.
+// delay adds latency between regions while w.distant is set, because proxies only open extra connections to
+// distant proxies.
 func (w *wideCluster) delay(from, to string) time.Duration {
 	if from == to || !w.distant.Load() {
 		return 0
@@ -76,8 +77,9 @@ func (w *wideCluster) delay(from, to string) time.Duration {
 	return 40 * time.Millisecond
 }
 
-// places sends an order from eu to the application in us.
-func (w *wideCluster) places(u *user, o *order) {
+// placesOrder sends an order from eu to the application in us, and checks that it succeeds and arrives
+// exactly once.
+func (w *wideCluster) placesOrder(u *user, o *order) {
 	id, body := rand.Text(), strings.Repeat("x", o.size)
 	w.orders.byID.Store(id, o)
 
@@ -100,31 +102,32 @@ func (w *wideCluster) places(u *user, o *order) {
 	client.Timeout = time.Minute
 	res, err := client.Do(r)
 	if err != nil {
-		w.T.Errorf("%s: %v", o.name, err)
+		w.T.Errorf("send the %s order: %v", o.name, err)
 		return
 	}
 	defer res.Body.Close()
 
 	if res.StatusCode != http.StatusSwitchingProtocols {
 		if echo, err := io.ReadAll(res.Body); err != nil || res.StatusCode != http.StatusOK || string(echo) != body {
-			w.T.Errorf("%s: status %d, %d of %d bytes, %v", o.name, res.StatusCode, len(echo), len(body), err)
+			w.T.Errorf("%s order: status = %d, echoed %d of %d bytes, error %v; want 200 and the whole body",
+				o.name, res.StatusCode, len(echo), len(body), err)
 		}
 	}
 	if n := o.arrivals.Load(); n != 1 {
-		w.T.Errorf("%s arrived %d times, want once", o.name, n)
+		w.T.Errorf("the %s order arrived %d times, want once", o.name, n)
 	}
 }
 
 func (w *wideCluster) placesEachKind(u *user) {
 	var all sync.WaitGroup
 	for _, o := range ordersOfEachKind() {
-		all.Go(func() { w.places(u, o) })
+		all.Go(func() { w.placesOrder(u, o) })
 	}
 	all.Wait()
 }
 
-// losesFirewallState applies an nftables verdict to the open connections from the proxy in eu to the proxy
-// in us. New connections work.
+// losesFirewallState applies an nftables verdict to the established connections from the proxy in eu to the
+// proxy in us. New connections still work.
 func (tr *traffic) losesFirewallState(verdict string) {
 	w := tr.cluster
 	near, far := w.named("ctl-eu"), w.named("px-us")
@@ -217,7 +220,7 @@ func (s *server) command(name string, args ...string) string {
 }
 
 // waitsThroughOutage cuts the link while requests wait for the application. The requests start at different
-// times, so their connections are due for a ping at different moments of the outage.
+// times, so their connections' keep-alive pings fall at different moments of the outage.
 func (tr *traffic) waitsThroughOutage(time.Duration) {
 	w := tr.cluster
 	u := tr.signsIn(w.named("ctl-eu"))
@@ -232,7 +235,7 @@ func (tr *traffic) waitsThroughOutage(time.Duration) {
 
 	for _, o := range append(ordersOfEachKind(), ordersOfEachKind()...) {
 		o.release = release
-		waiting.Go(func() { w.places(u, o) })
+		waiting.Go(func() { w.placesOrder(u, o) })
 		w.awaitsArrival(o)
 		lasts(500 * time.Millisecond)
 	}

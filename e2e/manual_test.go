@@ -22,7 +22,8 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// browserFor opens a browser at a new mesh, if a make target has set the variable. It returns its value.
+// browserFor starts a mesh and a browser, and returns the browser and the value of an environment variable.
+// It skips the test unless the given make target has set that variable.
 func browserFor(t *testing.T, variable, target string) (*checkedBrowser, string) {
 	t.Helper()
 	value := os.Getenv(variable)
@@ -41,20 +42,23 @@ func TestManualSite(t *testing.T) {
 	b, dir := browserFor(t, "IAPMESH_SITE", "e2e-docs")
 	site := httptest.NewServer(http.FileServer(http.Dir(dir)))
 	defer site.Close()
+
 	b.does("resize", chromedp.EmulateViewport(1400, 900))
 	for _, page := range []string{"/architecture/", "/quickstart/", "/cli/", "/"} {
 		b.visits(site.URL + page)
 		if others := b.script(`performance.getEntriesByType("resource").map(r => r.name)
 			.filter(name => !name.startsWith(location.origin + "/")).join(" ")`); others != "" {
-			t.Errorf("%s loads %s", page, others)
+			t.Errorf("%s loads resources from other origins, want none: %s", page, others)
 		}
 	}
+
 	b.shot("start")
 	b.does("search", chromedp.Click(".md-search__input"), chromedp.SendKeys(".md-search__input", "retention"))
 	b.reads("matching documents")
 	b.does("open a result", chromedp.Click(`.md-search-result__link[href*="/audit-log/"]`))
 	b.reads("audit log")
 	b.shot("found")
+
 	for query, page := range map[string]string{
 		"--end-approved": "/access-on-request/", "export recording --screen": "/audit-log/", "backup": "/runbooks/restore/",
 	} {
@@ -80,13 +84,14 @@ func TestManualSite(t *testing.T) {
 	b.reads("IssueKey registers", "successor_public_key", "MeshService is internal")
 }
 
-// TestManualScreenshots writes the pictures of the manual.
+// TestManualScreenshots regenerates the screenshots in the manual.
 func TestManualScreenshots(t *testing.T) {
 	b, dir := browserFor(t, "IAPMESH_PICTURES", "docs-pictures")
 	m, west := b.mesh, b.mesh.In("eu-west")
 	b.does("resize", chromedp.EmulateViewport(1200, 700))
 	generateTraffic(m)
 	enoughTraffic := time.After(pictureTrafficTime)
+
 	harness.WriteFile(t, filepath.Join(m.Dir, "more.yaml"), `
 {kind: Route, name: build, title: Build server, hosts: [build.localhost], health: passive,
  upstreams: [{url: "tcp://127.0.0.1:22"}], identity_providers: [dev], allow: [{authenticated: true}]}
@@ -96,6 +101,7 @@ func TestManualScreenshots(t *testing.T) {
 	for _, file := range []string{"more.yaml", "mcp.yaml", "request.yaml"} {
 		m.Run("apply", "-f", file, "--wait")
 	}
+
 	b.signsInAs("ana", west.URL(m.Hosts.SignIn, "/"))
 	b.reads("Your applications", "Orders database")
 	b.picture(filepath.Join(dir, "portal.png"))
@@ -121,7 +127,8 @@ func TestManualScreenshots(t *testing.T) {
 	b.picturesNodesAndAKey(dir)
 }
 
-// picturesNodesAndAKey expects us-east to be down. It rotates the key that all nodes joined with.
+// picturesNodesAndAKey takes the screenshots of the node list and of a key. It expects us-east to be down,
+// and rotates the key that all nodes joined with.
 func (b *checkedBrowser) picturesNodesAndAKey(dir string) {
 	console := b.mesh.In("eu-west").Console
 	b.does("resize", chromedp.EmulateViewport(1200, 360))
@@ -138,7 +145,7 @@ func (b *checkedBrowser) picturesNodesAndAKey(dir string) {
 	b.picture(filepath.Join(dir, "key.png"))
 }
 
-// picture saves the page with its 256 most frequent colours, which makes the file small.
+// picture saves a screenshot, reduced to its 256 most frequent colors to keep the file small.
 func (b *browser) picture(file string) {
 	b.t.Helper()
 	shot, err := chromedp.Run(b.ctx, chromedp.FullScreenshot(100))
@@ -149,6 +156,7 @@ func (b *browser) picture(file string) {
 	if err != nil {
 		b.t.Fatal(err)
 	}
+
 	pixels := map[color.Color]int{}
 	for y := range full.Bounds().Dy() {
 		for x := range full.Bounds().Dx() {
@@ -160,6 +168,7 @@ func (b *browser) picture(file string) {
 	})
 	small := image.NewPaletted(full.Bounds(), colours[:min(len(colours), 256)])
 	draw.Draw(small, small.Rect, full, image.Point{}, draw.Src)
+
 	var out bytes.Buffer
 	if err := (&png.Encoder{CompressionLevel: png.BestCompression}).Encode(&out, small); err != nil {
 		b.t.Fatal(err)

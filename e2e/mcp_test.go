@@ -26,7 +26,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev"
 )
 
-// mcpMesh is a development mesh with MCP servers by others. They are in us-east, and clients ask eu-west.
+// mcpMesh is a development mesh with third-party MCP servers. The servers are in us-east, and clients
+// connect to eu-west.
 type mcpMesh struct {
 	*harness.DevMesh
 	programs string // the directory that `make mcp` fills
@@ -34,14 +35,15 @@ type mcpMesh struct {
 	ana      *harness.Person
 }
 
-// mcpUse is what a client sees that lists the tools, and calls a refused and an allowed one.
+// mcpUse is what a client observes when it lists the tools, and then calls one refused and one allowed
+// tool.
 type mcpUse struct {
 	Revision, Refused, Allowed string
 	Tools                      []string
 }
 
-// TestMCPInterop uses the official clients, servers and conformance suite of MCP. `make e2e` runs a part of
-// the cases, and `make e2e-apps` all of them.
+// TestMCPInterop uses the official MCP clients, servers and conformance suite. `make e2e` runs some of the
+// cases, and `make e2e-apps` runs all of them.
 func TestMCPInterop(t *testing.T) {
 	t.Parallel()
 	m, all := startMCPMesh(t), os.Getenv("IAPMESH_APPS") != ""
@@ -50,6 +52,7 @@ func TestMCPInterop(t *testing.T) {
 		"everything": {"everything.localhost", "echo", "get-sum", "Echo: hello"},
 		"go":         {"go.localhost", "test_simple_text", "test_image_content", "simple text"},
 	}
+
 	for _, c := range []struct {
 		client, revision, server string
 		always                   bool
@@ -73,16 +76,18 @@ func TestMCPInterop(t *testing.T) {
 				out, err := m.node(t, m.script("client.mjs"), c.client, c.revision, m.address(s.host), s.allowed, s.refused)
 				_, result, _ := strings.Cut(out, "\nresult ")
 				if err := errors.Join(err, json.Unmarshal([]byte(result), &got)); err != nil {
-					t.Fatalf("%v\n%s", err, out)
+					t.Fatalf("run the MCP client and parse its result: %v\n%s", err, out)
 				}
 			}
 			if got.Revision != c.revision || !slices.Equal(got.Tools, []string{s.allowed}) ||
 				!strings.Contains(got.Allowed, s.answer) ||
 				!regexp.MustCompile(`^error: .*do not have access.*\(request \w{32}\)`).MatchString(got.Refused) {
-				t.Errorf("%+v", got)
+				t.Errorf("client observed %+v; want revision %v, only the tool %v, an answer containing %q, and an access error for the refused tool",
+					got, c.revision, s.allowed, s.answer)
 			}
 		})
 	}
+
 	t.Run("conformance 2026-07-28", func(t *testing.T) { m.conforms(t, "go", "--requirements", "2026-07-28") })
 	if all {
 		for _, revision := range []string{"2025-11-25", "2025-06-18"} {
@@ -94,9 +99,10 @@ func TestMCPInterop(t *testing.T) {
 			"--port", harness.FreePort(t),
 			"--url", m.In("eu-west").URL("go.localhost", ""), "--resource", m.address("go.localhost"))
 		if results := mcpResults(out); err != nil || len(results) < 2 || !strings.Contains(out, " passed, 0 failed") {
-			t.Errorf("%v\n%s", err, out)
+			t.Errorf("authorization conformance suite: error %v, want at least 2 scenarios and no failures:\n%s", err, out)
 		}
 	})
+
 	t.Run("records", m.recordsCalls)
 	for _, route := range []string{"go", "everything"} {
 		doctorSays(m.DevMesh, "of route "+route+" (upstreams), from us-east/us-east-1: it accepts a request")
@@ -105,7 +111,7 @@ func TestMCPInterop(t *testing.T) {
 
 func (m *mcpMesh) recordsCalls(t *testing.T) {
 	m.useByGo(t, "2025-11-25", m.address("everything.localhost"), "echo", "get-sum")
-	harness.Eventually(t, harness.DoneWithin, "both nodes have recorded user, client and tool", func() error {
+	harness.Eventually(t, harness.DoneWithin, "both nodes have recorded the user, client and tool", func() error {
 		out, err := m.Try("audit", "query", "--limit", "0", "--user", m.ana.Username, "-o", "json")
 		regions := map[string]bool{}
 		for line := range strings.Lines(out) {
@@ -131,11 +137,13 @@ func startMCPMesh(t *testing.T) *mcpMesh {
 	if _, err := os.Stat(m.installed("conformance")); err != nil {
 		harness.Lacks(t, "the programs of MCP, which `make mcp` installs")
 	}
+
 	server := filepath.Join(t.TempDir(), "server")
 	if out, err := exec.CommandContext(t.Context(), "go", "build", "-ldflags=-s -w", "-o", server,
 		"github.com/modelcontextprotocol/go-sdk/conformance/everything-server").CombinedOutput(); err != nil {
-		t.Fatalf("%v\n%s", err, out)
+		t.Fatalf("build the Go MCP server: %v\n%s", err, out)
 	}
+
 	m.DevMesh = harness.StartMesh(t)
 	m.ana, m.direct = m.Person("ana"), map[string]string{"go": harness.FreeAddress(t), "everything": harness.FreeAddress(t)}
 	_, port, _ := net.SplitHostPort(m.direct["everything"])
@@ -149,13 +157,15 @@ func startMCPMesh(t *testing.T) *mcpMesh {
 		const route = "---\nkind: Route\nname: %s\nhosts: [%[1]s.localhost]\npath: /mcp\nmcp: {}\nhost: upstream\n" +
 			"identity_providers: [dev]\nupstreams: [{url: 'http://%s', region: us-east}]\nallow: [%s]\n"
 		fmt.Fprintf(&routes, route, name, m.direct[name], "{emails: [ana@example.com], tools: ["+tool+"]}")
-		fmt.Fprintf(&routes, route, "open-"+name, m.direct[name], "{anyone: true}") // the suite has no token
+		fmt.Fprintf(&routes, route, "open-"+name, m.direct[name], "{anyone: true}") // the conformance suite sends no token
 	}
+
 	if err := os.WriteFile(filepath.Join(m.Dir, "others.yaml"), []byte(routes.String()), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	m.Run("apply", "-f", "mcp.yaml") // as the summary of dev says
+	m.Run("apply", "-f", "mcp.yaml") // as the output of iapmesh dev instructs
 	m.Run("apply", "-f", "others.yaml", "--wait")
+
 	for _, host := range []string{"open-go.localhost", "open-everything.localhost"} {
 		harness.Eventually(t, harness.ReadyWithin, host+" has a certificate and a server", func() error {
 			res, err := m.ana.Browser.Get(t.Context(), m.address(host))
@@ -174,7 +184,8 @@ func (m *mcpMesh) installed(name string) string {
 	return filepath.Join(m.programs, "node_modules/@modelcontextprotocol", name, "dist/index.js")
 }
 
-// script copies one of ours to where it finds the packages.
+// script copies one of the test's scripts next to the installed npm packages, so that it can import them,
+// and returns its path.
 func (m *mcpMesh) script(name string) string {
 	text, err := os.ReadFile(filepath.Join("mcp", name))
 	path := filepath.Join(m.programs, name)
@@ -182,12 +193,13 @@ func (m *mcpMesh) script(name string) string {
 		err = os.WriteFile(path, text, 0o600)
 	}
 	if err != nil {
-		m.T.Error(err)
+		m.T.Errorf("copy the test script: %v", err)
 	}
 	return path
 }
 
-// node runs a program, and returns what it has printed. Ana opens each address at which it wants her consent.
+// node runs a Node.js program and returns its output. Ana grants consent at each authorization URL that the
+// program prints.
 func (m *mcpMesh) node(t *testing.T, args ...string) (string, error) {
 	ctx, cancel := context.WithTimeout(t.Context(), harness.ReadyWithin)
 	defer cancel()
@@ -199,6 +211,7 @@ func (m *mcpMesh) node(t *testing.T, args ...string) (string, error) {
 	if err := cmd.Start(); err != nil {
 		return "", err
 	}
+
 	for lines := bufio.NewScanner(stdout); lines.Scan(); {
 		fmt.Fprintln(said, lines.Text())
 		address := strings.TrimPrefix(lines.Text(), "open ")
@@ -209,15 +222,17 @@ func (m *mcpMesh) node(t *testing.T, args ...string) (string, error) {
 			}
 		}
 	}
+
 	err := cmd.Wait()
 	return said.String(), err
 }
 
-// allows lets ana allow a client, and brings it the code.
+// allows has ana grant consent to a client, and delivers the authorization code to the client's redirect
+// URI.
 func (m *mcpMesh) allows(ctx context.Context, address string) error {
 	back, err := m.consents(ctx, address)
 	if err == nil {
-		err = harness.AwaitListener(ctx, back.Host) // the conformance suite prints the address before it listens
+		err = harness.AwaitListener(ctx, back.Host) // the conformance suite prints the URL before it starts listening
 	}
 	if err == nil {
 		_, err = m.ana.Browser.Get(ctx, back.String())
@@ -225,12 +240,14 @@ func (m *mcpMesh) allows(ctx context.Context, address string) error {
 	return err
 }
 
-// consents signs ana in and lets her allow the client. It returns where her browser is sent then.
+// consents signs ana in and has her grant consent to the client. It returns the URL to which her browser is
+// redirected.
 func (m *mcpMesh) consents(ctx context.Context, address string) (*url.URL, error) {
 	page, err := m.ana.Browser.SignIn(ctx, address, m.ana.Username, m.ana.Password)
 	if err != nil {
 		return nil, err
 	}
+
 	at := page.Request.URL
 	r, _ := http.NewRequestWithContext(ctx, http.MethodPost, at.String(), strings.NewReader("answer=allow"))
 	r.Header = http.Header{"Origin": {"https://" + at.Host}, "Content-Type": {"application/x-www-form-urlencoded"}}
@@ -238,6 +255,7 @@ func (m *mcpMesh) consents(ctx context.Context, address string) (*url.URL, error
 	if err != nil {
 		return nil, err
 	}
+
 	defer res.Body.Close()
 	if res.StatusCode != http.StatusSeeOther {
 		return nil, fmt.Errorf("%s answers %s, and then %s", at.Path, page.Status, res.Status)
@@ -250,12 +268,13 @@ func (m *mcpMesh) useByGo(t *testing.T, revision, address, allowed, refused stri
 	defer cancel()
 	client := dev.Client(dev.Config{CA: m.Roots})
 	defer client.CloseIdleConnections()
+
 	handler, err := auth.NewAuthorizationCodeHandler(&auth.AuthorizationCodeHandlerConfig{
 		Client: client,
 		DynamicClientRegistrationConfig: &auth.DynamicClientRegistrationConfig{
 			Metadata: &oauthex.ClientRegistrationMetadata{RedirectURIs: []string{"http://127.0.0.1:3000/callback"}}},
 		AuthorizationCodeFetcher: func(ctx context.Context, a *auth.AuthorizationArgs) (*auth.AuthorizationResult, error) {
-			back, err := m.consents(ctx, a.URL) // nobody opens it
+			back, err := m.consents(ctx, a.URL) // read the code from the redirect URL without opening it
 			if err != nil {
 				return nil, err
 			}
@@ -266,6 +285,7 @@ func (m *mcpMesh) useByGo(t *testing.T, revision, address, allowed, refused stri
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	s, err := mcp.NewClient(&mcp.Implementation{Name: "test", Version: "1"}, nil).Connect(ctx,
 		&mcp.StreamableClientTransport{Endpoint: address, HTTPClient: client, OAuthHandler: handler},
 		&mcp.ClientSessionOptions{ProtocolVersion: revision})
@@ -273,6 +293,7 @@ func (m *mcpMesh) useByGo(t *testing.T, revision, address, allowed, refused stri
 		t.Fatal(err)
 	}
 	defer s.Close()
+
 	use := mcpUse{Revision: s.InitializeResult().ProtocolVersion}
 	for tool, err := range s.Tools(ctx, nil) {
 		if err != nil {
@@ -280,6 +301,7 @@ func (m *mcpMesh) useByGo(t *testing.T, revision, address, allowed, refused stri
 		}
 		use.Tools = append(use.Tools, tool.Name)
 	}
+
 	call := func(name string) string {
 		params := &mcp.CallToolParams{Name: name}
 		if name == "echo" {
@@ -292,32 +314,37 @@ func (m *mcpMesh) useByGo(t *testing.T, revision, address, allowed, refused stri
 		text, _ := json.Marshal(res.Content)
 		return string(text)
 	}
-	use.Refused = call(refused) // the connection must stay usable
+
+	use.Refused = call(refused) // the connection must stay usable after a refusal
 	use.Allowed = call(allowed)
 	return use
 }
 
-// conforms compares the results of the suite with and without the mesh. No server passes all scenarios.
+// conforms runs the conformance suite with and without the mesh and compares the results, because no server
+// passes every scenario.
 func (m *mcpMesh) conforms(t *testing.T, server string, flags ...string) {
 	run := func(address string) (map[string]string, string) {
 		out, _ := m.node(t, append([]string{m.installed("conformance"), "server", "--url", address}, flags...)...)
 		results := mcpResults(out)
-		// It is for servers on localhost without TLS. The tests of node/proxy send a wrong Host and a wrong Origin.
+		// This scenario is meant for servers on localhost without TLS. The tests in node/proxy cover a wrong Host
+		// and a wrong Origin.
 		delete(results, "dns-rebinding-protection")
 		return results, harness.Tail(out, 100)
 	}
+
 	want, said := run("http://" + m.direct[server] + "/mcp")
 	if !strings.HasSuffix(want["tools-list"], " passed, 0 failed") {
-		t.Fatalf("without the mesh:\n%s", said)
+		t.Fatalf("the tools-list scenario fails even without the mesh:\n%s", said)
 	}
+
 	got, said := run(m.address("open-" + server + ".localhost"))
 	if diff := cmp.Diff(want, got); diff != "" {
-		t.Errorf("-without the mesh, +with it:\n%s\n%s", diff, said)
+		t.Errorf("conformance results differ (-without the mesh +with the mesh):\n%s\n%s", diff, said)
 	}
-	t.Logf("%d scenarios", len(got))
+	t.Logf("compared %d conformance scenarios", len(got))
 }
 
-// mcpResults reads the summary of the conformance suite.
+// mcpResults parses the conformance suite's summary into a result per scenario.
 func mcpResults(out string) map[string]string {
 	results := map[string]string{}
 	for _, m := range regexp.MustCompile(`(?m)^[✓✗] (\S+): (\d+ passed, \d+ failed)`).FindAllStringSubmatch(out, -1) {

@@ -22,8 +22,9 @@ func TestMCPInteropWithToolRule(t *testing.T) {
 	t.Parallel()
 	clients := os.Getenv("IAPMESH_MCP_CLIENTS")
 	if clients == "" {
-		t.Skip("a part of `make e2e-apps`")
+		t.Skip("make e2e-apps runs this test")
 	}
+
 	m := startMCPMesh(t)
 	route := "{kind: Route, name: few, hosts: [few.localhost], path: /mcp, mcp: {}, host: upstream, " +
 		"identity_providers: [dev], upstreams: [{url: 'http://" + m.direct["everything"] + "', region: us-east}], " +
@@ -36,13 +37,15 @@ func TestMCPInteropWithToolRule(t *testing.T) {
 		_, err := m.ana.Browser.Get(t.Context(), m.address("few.localhost"))
 		return err
 	})
+
 	t.Run("Inspector", func(t *testing.T) {
 		m.inspects(t, filepath.Join(clients, "node_modules/@modelcontextprotocol/inspector/clients/launcher/build/index.js"))
 	})
 	t.Run("mcp-remote", func(t *testing.T) { m.bridges(t, filepath.Join(clients, "node_modules/mcp-remote/dist/proxy.js")) })
 }
 
-// program is a client with a home of its own, which opens no browser.
+// program returns a command that runs an MCP client with its own home directory and without opening a
+// browser.
 func (m *mcpMesh) program(t *testing.T, args ...string) *exec.Cmd {
 	ctx, cancel := context.WithTimeout(t.Context(), harness.ReadyWithin)
 	t.Cleanup(cancel)
@@ -54,7 +57,7 @@ func (m *mcpMesh) program(t *testing.T, args ...string) *exec.Cmd {
 	return cmd
 }
 
-// inspects gives the Inspector a token, because its command line signs in only at a terminal.
+// inspects runs the MCP Inspector with a ready-made token, because its CLI only signs in from a terminal.
 func (m *mcpMesh) inspects(t *testing.T, inspector string) {
 	at, verifier := m.In("eu-west").URL("few.localhost", "/.iapmesh/oauth/"), oauth2.GenerateVerifier()
 	c := oauth2.Config{ClientID: "iapmesh", RedirectURL: "http://127.0.0.1:3000/callback",
@@ -64,16 +67,19 @@ func (m *mcpMesh) inspects(t *testing.T, inspector string) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	tokens, err := c.Exchange(context.WithValue(t.Context(), oauth2.HTTPClient, m.ana.API), back.Query().Get("code"),
 		oauth2.VerifierOption(verifier))
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	config := filepath.Join(t.TempDir(), "servers.json")
 	if err := os.WriteFile(config, fmt.Appendf(nil, `{"mcpServers":{"few":{"type":"http","url":%q,`+
 		`"headers":{"Authorization":"Bearer %s"}}}}`, m.address("few.localhost"), tokens.AccessToken), 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	for method, want := range map[string]string{
 		"tools/call --tool-name echo --tool-arg message=hello": "Echo: hello",
 		"resources/list": `"resources": []`,
@@ -82,12 +88,12 @@ func (m *mcpMesh) inspects(t *testing.T, inspector string) {
 		args := append([]string{inspector, "--cli", "--config", config, "--server", "few", "--method"},
 			strings.Fields(method)...)
 		if out, err := m.program(t, args...).CombinedOutput(); err != nil || !strings.Contains(string(out), want) {
-			t.Errorf("%s: %v, want %s in\n%s", method, err, want, out)
+			t.Errorf("Inspector --method %s: error %v, want %s in the output:\n%s", method, err, want, out)
 		}
 	}
 }
 
-// bridges lets mcp-remote sign in, and speaks to it as a desktop application does.
+// bridges has mcp-remote sign in, and then talks to it over stdio as a desktop application does.
 func (m *mcpMesh) bridges(t *testing.T, remote string) {
 	cmd, said := m.program(t, remote, m.address("few.localhost"), harness.FreePort(t), "--host", "127.0.0.1"), &harness.Output{}
 	stdin, _ := cmd.StdinPipe()
@@ -96,6 +102,7 @@ func (m *mcpMesh) bridges(t *testing.T, remote string) {
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
+
 	read := make(chan struct{})
 	defer func() {
 		_ = cmd.Process.Kill()
@@ -111,6 +118,7 @@ func (m *mcpMesh) bridges(t *testing.T, remote string) {
 			}
 		}
 	}()
+
 	answers, id := json.NewDecoder(stdout), 0
 	ask := func(method, params, want string) []byte {
 		id++
@@ -118,25 +126,27 @@ func (m *mcpMesh) bridges(t *testing.T, remote string) {
 		for {
 			var a struct{ Result, Error json.RawMessage }
 			if err := answers.Decode(&a); err != nil {
-				t.Fatalf("%s: %v\n%s", method, err, said)
+				t.Fatalf("read the response to %s: %v\n%s", method, err, said)
 			}
 			if a.Result == nil && a.Error == nil { // a notification
 				continue
 			}
 			if !strings.Contains(string(a.Result), want) {
-				t.Fatalf("%s: %s%s, want %s", method, a.Result, a.Error, want)
+				t.Fatalf("response to %s = %s%s, want a result containing %s", method, a.Result, a.Error, want)
 			}
 			return a.Result
 		}
 	}
+
 	hello := ask("initialize", `{"protocolVersion":"2025-11-25","capabilities":{},"clientInfo":{"name":"a","version":"1"}}`,
 		`"tasks"`)
 	if strings.Contains(string(hello), `"logging":`) {
-		t.Errorf("logging is declared: %s", hello)
+		t.Errorf("initialize result declares the logging capability, want it removed: %s", hello)
 	}
 	fmt.Fprintln(stdin, `{"jsonrpc":"2.0","method":"notifications/initialized"}`)
 	ask("resources/list", "{}", `"resources":[]`)
 	ask("prompts/list", "{}", `"prompts":[]`)
+
 	var started struct{ Task struct{ TaskID string } }
 	if err := json.Unmarshal(ask("tools/call", `{"name":"simulate-research-query","arguments":{"topic":"bees"},"task":{}}`,
 		"taskId"), &started); err != nil {

@@ -13,22 +13,23 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev"
 )
 
-// load is two users who ask all the time through the load balancer. Any failed request fails the test.
+// load is continuous traffic from two users through the load balancer. Any failed request fails the test.
 type load struct {
 	mesh     *harness.MixedMesh
 	visitors []*visitor
-	asking   sync.RWMutex // visitors hold it for reading while they ask
+	asking   sync.RWMutex // each visitor holds a read lock while it sends requests
 	stop     func()
 }
 
-// visitor is one connection of a load.
+// visitor is one client connection of a load.
 type visitor struct {
 	client *http.Client
 	rounds atomic.Int64
 }
 
-// startLoad opens an HTTP/1.1 and an HTTP/2 connection to each node. Over each, one user must be served and
-// the other one refused. A client does not send a POST again if its connection breaks.
+// startLoad opens an HTTP/1.1 and an HTTP/2 connection to each node. On each connection, one user must be
+// served and the other refused. The load includes POSTs because a client does not retry them if the
+// connection breaks.
 func startLoad(m *harness.MixedMesh, served, blocked harness.Member) *load {
 	l := &load{mesh: m}
 	ctx, cancel := context.WithCancel(m.T.Context())
@@ -39,6 +40,7 @@ func startLoad(m *harness.MixedMesh, served, blocked harness.Member) *load {
 		l.reconnect()
 	}
 	m.T.Cleanup(l.stop)
+
 	for _, n := range m.Nodes {
 		for protocol, http1 := range map[string]bool{"HTTP/1.1": true, "HTTP/2": false} {
 			config := m.ClientConfig(m.Balanced(n))
@@ -48,8 +50,7 @@ func startLoad(m *harness.MixedMesh, served, blocked harness.Member) *load {
 			running.Go(func() {
 				harness.Every(ctx, 200*time.Millisecond, func() {
 					if err := l.round(v, served, blocked); err != nil {
-						m.T.Errorf("%s: the visitor of %s over %s: %v", time.Now().Format(time.RFC3339Nano), n.Name,
-							protocol, err)
+						m.T.Errorf("%s: request to %s over %s failed: %v", time.Now().Format(time.RFC3339Nano), n.Name, protocol, err)
 						cancel()
 					}
 				})
@@ -63,12 +64,14 @@ func (l *load) round(v *visitor, served, blocked harness.Member) error {
 	l.asking.RLock()
 	defer l.asking.RUnlock()
 	defer v.rounds.Add(1)
+
 	far := "/far"
 	if slices.ContainsFunc(l.mesh.Nodes, func(n *harness.MixedNode) bool {
 		return n.Region == harness.FarRegion && n.Drained.Load()
 	}) {
-		far = "/near" // no load balancer keeps other nodes from using the drained one
+		far = "/near" // the load balancer cannot stop other nodes from forwarding to the drained node
 	}
+
 	_, page := served.Asks(v.client, http.MethodGet, "/page", http.StatusOK)
 	_, slow := served.Asks(v.client, http.MethodPost, "/orders?delay=50ms", http.StatusOK)
 	_, relayed := served.Asks(v.client, http.MethodPost, far, http.StatusOK)
@@ -76,8 +79,8 @@ func (l *load) round(v *visitor, served, blocked harness.Member) error {
 	return errors.Join(page, slow, relayed, refused)
 }
 
-// reconnect closes the connections between two requests. Each visitor then returns to its own node, unless
-// that one is drained or not ready.
+// reconnect closes the visitors' connections between requests. Each visitor then reconnects to its own
+// node, unless that node is drained or not ready.
 func (l *load) reconnect() {
 	l.asking.Lock()
 	defer l.asking.Unlock()
@@ -86,20 +89,22 @@ func (l *load) reconnect() {
 	}
 }
 
-// goesOn waits until each visitor has done a whole round of requests. It ends the test if one has failed.
-func (l *load) goesOn() {
+// awaitRound waits until each visitor has completed a full round of requests. It stops the test if a
+// request has failed.
+func (l *load) awaitRound() {
 	t := l.mesh.T
 	t.Helper()
 	before := make([]int64, len(l.visitors))
 	for i, v := range l.visitors {
 		before[i] = v.rounds.Load()
 	}
-	harness.Eventually(t, harness.LoadWithin, "all visitors ask", func() error {
+
+	harness.Eventually(t, harness.LoadWithin, "every visitor has completed a round of requests", func() error {
 		if t.Failed() {
 			t.FailNow()
 		}
 		for i, v := range l.visitors {
-			if v.rounds.Load() < before[i]+2 { // the first one may have begun before
+			if v.rounds.Load() < before[i]+2 { // the first round may have started before this call
 				return errors.New("one is waiting for an answer")
 			}
 		}
@@ -107,14 +112,15 @@ func (l *load) goesOn() {
 	})
 }
 
-// drain takes a node out of the load balancer, as an operator can, and ends the visitors' connections to it.
+// drain takes a node out of the load balancer, as an operator can, and closes the visitors' connections to
+// it.
 func (l *load) drain(n *harness.MixedNode) (undo func()) {
 	n.Drained.Store(true)
 	l.reconnect()
 	return func() { n.Drained.Store(false) }
 }
 
-// rounds is how many rounds of requests were sent.
+// rounds returns the total number of request rounds that were sent.
 func (l *load) rounds() (sum int64) {
 	for _, v := range l.visitors {
 		sum += v.rounds.Load()

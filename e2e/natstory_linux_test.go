@@ -34,12 +34,12 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev/app"
 )
 
-// natStory is a user of the applications of a plant.
+// natStory is a plant with applications, and a user who accesses them.
 type natStory struct {
 	*plant
 	ana     *harness.Person
 	userEnv []string
-	tcp     net.Listener // its connections are the test's
+	tcp     net.Listener // upstream of the TCP route; the test accepts its connections
 }
 
 // TestBehindNAT is the short form of TestBehindNATSoak.
@@ -48,13 +48,15 @@ func TestBehindNAT(t *testing.T) {
 	if !harness.InOwnNetwork(t) {
 		return
 	}
+
 	s := startNATStory(t)
 	s.servesAllProtocols(s.In("eu-west"))
 	s.showsConnections()
+
 	stop := s.sendsRequests()
 	s.proxies[0].ends(syscall.SIGTERM)
 	stop()
-	s.replacesDroppedConnections(harness.DoneWithin) // a kernel alone needs 150 s or more
+	s.replacesDroppedConnections(harness.DoneWithin) // the kernel alone would take 150 s or more to notice
 }
 
 func TestBehindNATSoak(t *testing.T) {
@@ -62,7 +64,7 @@ func TestBehindNATSoak(t *testing.T) {
 		return
 	}
 	s := startNATStory(t)
-	s.servesAgain(harness.DoneWithin) // each region loads the certificate for the new hosts by itself
+	s.servesAgain(harness.DoneWithin) // each region loads the certificate for the new hosts independently
 	for _, r := range s.Regions {
 		s.servesAllProtocols(s.In(r.Name))
 	}
@@ -80,21 +82,22 @@ func TestBehindNATSoak(t *testing.T) {
 	s.proxies[0].ends(syscall.SIGKILL)
 	s.sendsRequests()()
 
-	t.Log("the NAT drops all connections in silence")
-	// Its window is full. How soon TCP asks then depends on the kernel, so the short form leaves it out.
+	t.Log("the NAT silently drops all connections")
+	// The upload's TCP window is full. How soon TCP then probes the peer depends on the kernel, so the short
+	// form of the test omits the upload.
 	s.replacesDroppedConnections(30*time.Second, s.ana.Uploads(s.In("us-east")))
 	s.keepsAReaderWhoPauses()
 
 	t.Log("the NAT resets all connections")
-	s.forgets(fmt.Sprintf("ct mark != %d meta l4proto tcp reject with tcp reset", s.generation+1))
+	s.dropsConnections(fmt.Sprintf("ct mark != %d meta l4proto tcp reject with tcp reset", s.generation+1))
 	s.servesAgain(30 * time.Second)
 
-	t.Log("the firewall does not let it connect to one node")
+	t.Log("the firewall blocks the plant's connections to one node")
 	_, port, _ := net.SplitHostPort(s.In("us-east").API)
-	s.forgets("tcp dport " + port + " drop")
+	s.dropsConnections("tcp dport " + port + " drop")
 	s.prints("none, it uses a relay", "describe", "node", "plant-2")
 	s.servesAgain(harness.DoneWithin)
-	s.forgets("")
+	s.dropsConnections("")
 	s.servesAgain(harness.DoneWithin)
 
 	t.Log("all nodes of the other regions restart")
@@ -116,6 +119,7 @@ func startNATStory(t *testing.T) *natStory {
 	s.ana, s.tcp, s.userEnv = s.Person("ana"), s.listen(), append(slices.Clone(s.Env), "SSL_CERT_FILE="+s.CAFile)
 	s.Hosts.Echo = "plant.localhost"
 	here := s.In("eu-west")
+
 	trusts := func(audience string) app.Config {
 		return app.Config{JWKS: []string{here.URL(audience, "/.well-known/iapmesh/jwks.json")},
 			Issuer: here.URL(s.Hosts.SignIn, ""), Audience: audience, Client: dev.Client(dev.Config{CA: s.Roots})}
@@ -125,6 +129,7 @@ func startNATStory(t *testing.T) *natStory {
 		start(server)
 		return server
 	}
+
 	web := serve(app.NewEcho(trusts("plant.localhost")), (*httptest.Server).Start)
 	tools := serve(app.NewMCP(trusts("tools.localhost")), (*httptest.Server).Start)
 	cluster := serve(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -137,7 +142,7 @@ func startNATStory(t *testing.T) *natStory {
 
 	s.setsSecret("cluster", "Bearer of-the-plant")
 	var routes strings.Builder
-	for host, fields := range map[string][3]string{ // of the upstream, the route and its rule
+	for host, fields := range map[string][3]string{ // extra fields for the upstream, the route and its allow rule
 		"plant": {"url: '" + web.URL + "'"},
 		"grpc":  {"url: 'h2c://" + l.Addr().String() + "'"},
 		"tcp":   {"url: 'tcp://" + s.tcp.Addr().String() + "'"},
@@ -149,6 +154,7 @@ func startNATStory(t *testing.T) *natStory {
 		fmt.Fprintf(&routes, "---\nkind: Route\nname: plant-%s\nhosts: [%[1]s.localhost]\nupstreams: [{%s, region: plant}]\n%s"+
 			"identity_providers: [dev]\nallow: [{emails: [ana@example.com]%s}]\n", host, fields[0], fields[1], fields[2])
 	}
+
 	harness.WriteFile(t, filepath.Join(s.Dir, "plant.yaml"), routes.String())
 	s.Run("apply", "-f", "plant.yaml", "--wait")
 	signsInCommandLine(s.ana, here, "tcp.localhost", s.userEnv)
@@ -156,15 +162,15 @@ func startNATStory(t *testing.T) *natStory {
 
 	if c, err := net.DialTimeout("tcp", web.Listener.Addr().String(), 300*time.Millisecond); err == nil {
 		c.Close()
-		t.Fatal("the router lets connections in")
+		t.Fatal("the test connected directly to the plant's application, want the router to block inbound connections")
 	}
 	if listening := s.on(s.machine, "ss -Hlntup"); strings.Contains(listening, `"iapmesh"`) {
-		t.Errorf("a proxy that dials out listens:\n%s", listening)
+		t.Errorf("a proxy that dials out has a listening socket, want none:\n%s", listening)
 	}
 	return s
 }
 
-// asAna is a command line of the user.
+// asAna returns an iapmesh command that runs as the signed-in user ana.
 func (s *natStory) asAna(args ...string) *exec.Cmd {
 	cmd := exec.CommandContext(s.t.Context(), harness.Binary(s.t), args...)
 	cmd.Dir, cmd.Env, cmd.Stderr = s.Dir, s.userEnv, os.Stderr
@@ -183,7 +189,7 @@ func (s *natStory) bearer(in harness.Region, host string) string {
 func (s *natStory) servesAllProtocols(in harness.Region) {
 	s.t.Helper()
 	through := in
-	through.Name = "plant" // which connects to the application
+	through.Name = "plant" // the region that connects to the application
 	s.ana.IsServed(through)
 	s.ana.OpensWebSocket(in)
 
@@ -195,7 +201,7 @@ func (s *natStory) servesAllProtocols(in harness.Region) {
 	defer conn.Close()
 	ctx := metadata.AppendToOutgoingContext(s.t.Context(), "authorization", s.bearer(in, "grpc.localhost"))
 	if _, err := healthv1.NewHealthClient(conn).Check(ctx, &healthv1.HealthCheckRequest{}); err != nil {
-		s.t.Errorf("gRPC in %s: %v", in.Name, err)
+		s.t.Errorf("gRPC health check through %s: %v", in.Name, err)
 	}
 
 	r, _ := http.NewRequest(http.MethodGet, in.URL("cluster.localhost", "/api/v1/pods"), nil)
@@ -205,24 +211,27 @@ func (s *natStory) servesAllProtocols(in harness.Region) {
 		s.t.Fatal(err)
 	}
 	if a, _ := harness.ReadAnswer(res); !bytes.HasPrefix(a.Body, []byte("Bearer of-the-plant iapmesh:dev/")) {
-		s.t.Errorf("Kubernetes in %s: %d %s", in.Name, a.Status, a.Body)
+		s.t.Errorf("Kubernetes request through %s: status %d, body %s; want the plant's token and an impersonated user",
+			in.Name, a.Status, a.Body)
 	}
 
 	use := (&mcpMesh{DevMesh: s.DevMesh, ana: s.ana}).useByGo(s.t, "2025-11-25", in.URL("tools.localhost", "/mcp"),
 		"whoami", "get_invoice")
 	if !strings.Contains(use.Allowed, s.ana.Username) || !strings.Contains(use.Refused, "do not have access") {
-		s.t.Errorf("MCP in %s: %+v", in.Name, use)
+		s.t.Errorf("MCP through %s: client observed %+v, want whoami to name the user and get_invoice to be refused",
+			in.Name, use)
 	}
 
 	application, user := s.connects()
 	fmt.Fprint(application, "hello")
 	application.Close()
 	if got, err := io.ReadAll(io.LimitReader(user, 5)); string(got) != "hello" {
-		s.t.Errorf("TCP: %q, %v", got, err)
+		s.t.Errorf("read from the TCP tunnel = %q, %v; want \"hello\"", got, err)
 	}
 }
 
-// connects opens a TCP connection by iapmesh connect. It returns the end of the application, and what the user gets.
+// connects opens a TCP connection with iapmesh connect. It returns the application's end of the connection,
+// and a reader for the user's output.
 func (s *natStory) connects() (application net.Conn, user io.Reader) {
 	s.t.Helper()
 	_, port, _ := net.SplitHostPort(s.tcp.Addr().String())
@@ -233,6 +242,7 @@ func (s *natStory) connects() (application net.Conn, user io.Reader) {
 		s.t.Fatal(err)
 	}
 	s.t.Cleanup(func() { _ = cmd.Wait() })
+
 	fmt.Fprint(in, "u")
 	for {
 		if application, err = s.tcp.Accept(); err != nil {
@@ -241,12 +251,13 @@ func (s *natStory) connects() (application net.Conn, user io.Reader) {
 		if _, err := application.Read(make([]byte, 1)); err == nil {
 			return application, user
 		}
-		application.Close() // it was doctor's
+		application.Close() // this connection was a probe by doctor
 	}
 }
 
-// sendsRequests sends POSTs, which nobody repeats, and opens WebSockets in all regions. None may fail. It returns
-// when some have succeeded, and so does stop.
+// sendsRequests keeps sending POSTs, which are never retried, and opening WebSockets in all regions. None
+// may fail. It returns after some requests have succeeded, and stop also waits for more to succeed before
+// it ends the traffic.
 func (s *natStory) sendsRequests() (stop func()) {
 	var served atomic.Int64
 	var users sync.WaitGroup
@@ -277,12 +288,13 @@ func (s *natStory) sendsRequests() (stop func()) {
 		users.Go(func() {
 			for ; running.Err() == nil; <-time.After(harness.PollEvery) {
 				if err := cmp.Or(post(100), post(100<<10), open()); err != nil {
-					s.t.Errorf("in %s: %v", in.Name, err)
+					s.t.Errorf("request through %s failed: %v", in.Name, err)
 				}
 				served.Add(1)
 			}
 		})
 	}
+
 	more := func() {
 		before := served.Load()
 		harness.Eventually(s.t, harness.DoneWithin, "requests are served", func() error {
@@ -292,6 +304,7 @@ func (s *natStory) sendsRequests() (stop func()) {
 			return nil
 		})
 	}
+
 	more()
 	return func() {
 		more()
@@ -305,28 +318,31 @@ func (s *natStory) endsWithin(ended <-chan struct{}, d time.Duration, what strin
 	select {
 	case <-ended:
 	case <-time.After(d):
-		s.t.Errorf("%s has not ended in time", what)
+		s.t.Errorf("%s is still open, want it closed in time", what)
 	}
 }
 
-// replacesDroppedConnections has idle and busy connections dropped. Both of their ends must notice.
+// replacesDroppedConnections makes the router drop idle and busy connections. Both ends of each connection
+// must notice.
 func (s *natStory) replacesDroppedConnections(within time.Duration, more ...*harness.Stream) {
 	s.t.Helper()
 	ends := map[string]chan struct{}{}
 	for _, open := range append(more, s.ana.OpensWebSocket(s.In("eu-west"))) {
 		ends[open.Name] = open.Ended
 	}
+
 	drains := func(what string, r io.Reader) {
 		ended := make(chan struct{})
 		ends[what] = ended
 		go func() { _, _ = io.Copy(io.Discard, r); close(ended) }()
 	}
+
 	for _, kind := range []string{"idle", "busy"} {
 		application, user := s.connects()
 		defer application.Close()
 		_, err := application.Write([]byte{0})
 		if _, readErr := user.Read(make([]byte, 1)); err != nil || readErr != nil {
-			s.t.Fatal(err, readErr)
+			s.t.Fatalf("send a byte through the tunnel: write error %v, read error %v", err, readErr)
 		}
 		drains("the user's "+kind+" connection", user)
 		drains("the application's "+kind+" connection", application)
@@ -338,18 +354,21 @@ func (s *natStory) replacesDroppedConnections(within time.Duration, more ...*har
 			}()
 		}
 	}
-	s.forgets("")
+
+	s.dropsConnections("")
 	dropped := time.Now()
 	var all sync.WaitGroup
 	for what, ended := range ends {
 		all.Go(func() { s.endsWithin(ended, within, what) })
 	}
 	all.Wait()
+
 	s.servesAgain(time.Until(dropped.Add(within)))
 	s.t.Logf("all connections were replaced after %s", time.Since(dropped).Round(time.Second))
 }
 
-// servesAgain waits until requests work in all regions, and the last proxy uploads its records.
+// servesAgain waits until requests succeed in all regions, and the plant's record of the last request has
+// reached the audit log.
 func (s *natStory) servesAgain(within time.Duration) {
 	s.t.Helper()
 	began := time.Now()
@@ -363,9 +382,11 @@ func (s *natStory) servesAgain(within time.Duration) {
 		})
 		s.ana.OpensWebSocket(s.In(r.Name))
 	}
+
 	if took := time.Since(began); took > within {
-		s.t.Errorf("it serves again after %s", took)
+		s.t.Errorf("the plant took %s to serve all regions again, want at most %v", took, within)
 	}
+
 	harness.Eventually(s.t, harness.DoneWithin, "the plant's record of the last request is in the audit log", func() error {
 		out, err := s.Try("audit", "query", "--request", last.ID, "-o", "json")
 		if !strings.Contains(out, `"plant"`) {
@@ -375,7 +396,8 @@ func (s *natStory) servesAgain(within time.Duration) {
 	})
 }
 
-// keepsAReaderWhoPauses tells a connection whose buffers are full from one that was dropped.
+// keepsAReaderWhoPauses checks that a connection whose buffers are full, because the user stops reading, is
+// not mistaken for a dropped connection.
 func (s *natStory) keepsAReaderWhoPauses() {
 	s.t.Helper()
 	const size = 100 << 20
@@ -384,9 +406,10 @@ func (s *natStory) keepsAReaderWhoPauses() {
 		_, _ = application.Write(make([]byte, size))
 		application.Close()
 	}()
+
 	<-time.After(time.Minute)
 	if n, err := io.CopyN(io.Discard, user, size); n != size {
-		s.t.Errorf("after a pause, the user gets %d of %d bytes: %v", n, size, err)
+		s.t.Errorf("after the pause, the user read %d of %d bytes (error %v), want all of them", n, size, err)
 	}
 }
 
@@ -408,6 +431,6 @@ func (s *natStory) showsConnections() {
 	s.prints("of route plant-plant (upstreams), from plant/plant-", "doctor", "-o", "wide")
 	if page := s.ana.SignsInAt(s.In("eu-west").Console + "/nodes/plant-1"); !bytes.Contains(page.Body,
 		[]byte("connected to 3 of 3 nodes")) || !bytes.Contains(page.Body, []byte("To us-east")) {
-		s.t.Errorf("the console shows %s", page.Body)
+		s.t.Errorf("the console's page for plant-1 lacks \"connected to 3 of 3 nodes\" or \"To us-east\": %s", page.Body)
 	}
 }

@@ -15,7 +15,8 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// TestAlerts has Prometheus check the alerts and the rules for old names of metrics, and try them on series.
+// TestAlerts runs promtool to validate the alerting rules and the recording rules for old metric names, and
+// to unit-test them against sample series.
 func TestAlerts(t *testing.T) {
 	t.Parallel()
 	if _, err := exec.LookPath("promtool"); err != nil {
@@ -31,13 +32,15 @@ func TestAlerts(t *testing.T) {
 	}
 }
 
-// startPrometheus starts a Prometheus that scrapes every node, and returns its address; "" if this machine has none.
+// startPrometheus starts a Prometheus that scrapes every node and returns its address, or "" if Prometheus
+// is not installed.
 func startPrometheus(m *harness.DevMesh) string {
 	m.T.Helper()
 	program, err := exec.LookPath("prometheus")
 	if err != nil {
 		return ""
 	}
+
 	var nodes []string
 	for _, r := range m.Regions {
 		nodes = append(nodes, r.Ops)
@@ -46,6 +49,7 @@ func startPrometheus(m *harness.DevMesh) string {
 	if err != nil {
 		m.T.Fatal(err)
 	}
+
 	dir, address := m.T.TempDir(), harness.FreeAddress(m.T)
 	config := filepath.Join(dir, "prometheus.yml")
 	text := fmt.Sprintf("global: {scrape_interval: 1s}\nrule_files: [%q]\nscrape_configs:\n"+
@@ -53,18 +57,20 @@ func startPrometheus(m *harness.DevMesh) string {
 	if err := os.WriteFile(config, []byte(text), 0o600); err != nil {
 		m.T.Fatal(err)
 	}
+
 	harness.StartProcess(m.T, m, program, "--config.file="+config, "--storage.tsdb.path="+dir,
 		"--web.listen-address="+address)
 	harness.ListensOn(m.T, address)
 	return address
 }
 
-// fillsDashboard checks that each query of the dashboard finds something in that Prometheus, and that the
-// guide lists every metric that a node has.
+// fillsDashboard checks that each query of the Grafana dashboard returns data from the given Prometheus,
+// and that metrics.md lists every metric that the nodes export.
 func fillsDashboard(t *testing.T, prometheus string) {
 	if prometheus == "" {
 		harness.Lacks(t, "prometheus")
 	}
+
 	ask := func(path string, query url.Values, into any) error {
 		answer, err := http.Get("http://" + prometheus + "/api/v1/" + path + "?" + query.Encode())
 		if err != nil {
@@ -73,6 +79,7 @@ func fillsDashboard(t *testing.T, prometheus string) {
 		defer answer.Body.Close()
 		return json.NewDecoder(answer.Body).Decode(into)
 	}
+
 	text, err := os.ReadFile("../deploy/grafana/iapmesh.json")
 	if err != nil {
 		t.Fatal(err)
@@ -92,6 +99,7 @@ func fillsDashboard(t *testing.T, prometheus string) {
 	if err := json.Unmarshal(text, &dashboard); err != nil {
 		t.Fatal(err)
 	}
+
 	variables := strings.NewReplacer("$job", "iapmesh", "$instance", ".*", "$__rate_interval", "10m")
 	queries := 0
 	for _, p := range dashboard.Panels {
@@ -115,9 +123,10 @@ func fillsDashboard(t *testing.T, prometheus string) {
 		}
 	}
 	if queries < 10 {
-		t.Errorf("only %d queries were found", queries)
+		t.Errorf("the dashboard has %d queries, want at least 10", queries)
 	}
-	for _, v := range dashboard.Templating.List { // without values, no panel shows anything
+
+	for _, v := range dashboard.Templating.List { // If a variable has no values, no panel shows anything.
 		if v.Type != "query" {
 			continue
 		}
@@ -127,13 +136,14 @@ func fillsDashboard(t *testing.T, prometheus string) {
 		}
 		m := regexp.MustCompile(`^label_values\((.+), (\w+)\)$`).FindStringSubmatch(variables.Replace(q.Query))
 		if m == nil {
-			t.Fatalf("variable %s: the test does not understand %q", v.Name, q.Query)
+			t.Fatalf("dashboard variable %s has the query %q, want the form label_values(series, label)", v.Name, q.Query)
 		}
 		var values struct{ Data []string }
 		if err := ask("label/"+m[2]+"/values", url.Values{"match[]": {m[1]}}, &values); len(values.Data) == 0 {
-			t.Errorf("variable %s: %s finds nothing (%v)", v.Name, q.Query, err)
+			t.Errorf("dashboard variable %s: %s returns no values (error %v), want at least one", v.Name, q.Query, err)
 		}
 	}
+
 	guide, err := os.ReadFile("../docs/metrics.md")
 	if err != nil {
 		t.Fatal(err)
@@ -142,6 +152,7 @@ func fillsDashboard(t *testing.T, prometheus string) {
 	if err := ask("label/__name__/values", nil, &names); err != nil {
 		t.Fatal(err)
 	}
+
 	for _, name := range names.Data {
 		base := regexp.MustCompile(`_(bucket|sum|count)$`).ReplaceAllString(name, "")
 		if strings.HasPrefix(name, "iapmesh_") && !strings.Contains(string(guide), "\n| `"+base+"`") {

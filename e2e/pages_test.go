@@ -17,8 +17,8 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// TestWebAppInterop uses applications as people do: in a browser, behind the routes that docs/applications.md shows.
-// Scripts call the code of the pages, which then sends its own requests.
+// TestWebAppInterop uses real web applications in a browser, behind the routes that docs/applications.md
+// shows. The test's scripts call each page's own code, which then sends its usual requests.
 func TestWebAppInterop(t *testing.T) {
 	apps := os.Getenv("IAPMESH_APPS")
 	if apps == "" {
@@ -32,6 +32,7 @@ func TestWebAppInterop(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	m := harness.StartMesh(t)
 	config, err := os.ReadFile(m.MeshYAML)
 	if err != nil {
@@ -51,6 +52,7 @@ func TestWebAppInterop(t *testing.T) {
 		{name: "socket.io", instances: 2, use: usesSocketIO},
 		{name: "Vite", use: usesVite},
 	}
+
 	for i, p := range pages {
 		host := fmt.Sprintf("app-%d.localhost", i)
 		p.apps, p.dir, p.url = apps, t.TempDir(), west.URL(host, p.path+"/")
@@ -68,6 +70,7 @@ func TestWebAppInterop(t *testing.T) {
 			config = append(append(config, setting[1]...), '\n')
 		}
 	}
+
 	if err := os.WriteFile(m.MeshYAML, config, 0o600); err != nil {
 		t.Fatal(err)
 	}
@@ -80,6 +83,7 @@ func TestWebAppInterop(t *testing.T) {
 		chromedp.Click(`button[type="submit"]`),
 	)
 	b.arrives(west.URL(m.Hosts.Echo, "/"))
+
 	for _, p := range pages {
 		t.Run(p.name, func(t *testing.T) {
 			t.Parallel()
@@ -91,19 +95,19 @@ func TestWebAppInterop(t *testing.T) {
 	}
 }
 
-// page is a tab for an application, which listens at its upstreams.
+// page is a browser tab for one application, which listens on its upstream addresses.
 type page struct {
 	*browser
-	name      string // in the guide
-	path      string // of the route; / if empty
-	instances int    // one if zero
+	name      string // the application's name in the guide
+	path      string // the route's path; / if empty
+	instances int    // number of upstream instances; 0 means 1
 	use       func(*page)
 	url       string
 	upstreams []string
-	apps, dir string // of programs, and of this application's files
+	apps, dir string // directories of the installed programs and of this application's files
 }
 
-// port is the one of an upstream.
+// port returns the port of an upstream address.
 func port(upstream string) string {
 	_, port, _ := net.SplitHostPort(upstream)
 	return port
@@ -114,12 +118,13 @@ func (p *page) conda(name, program string) string {
 	p.t.Helper()
 	path := filepath.Join(p.apps, name, "bin", program)
 	if _, err := os.Stat(path); err != nil {
-		p.t.Skipf("%s is missing, so it was not tried: %v", name, err)
+		p.t.Skipf("%s is not installed: %v", name, err)
 	}
 	return path
 }
 
-// opens starts an application, waits until it listens, and opens its page. It returns what the application prints.
+// opens starts an application, waits until it listens, and opens its page. It returns the application's
+// output.
 func (p *page) opens(program string, args ...string) *harness.Output {
 	p.t.Helper()
 	out := harness.StartProcess(p.t, p.mesh, program, args...).Stdout.(*harness.Output)
@@ -137,13 +142,14 @@ func (p *page) writes(name, text string) string {
 	return path
 }
 
-// says is what a script must end with. until(f) waits for what f returns.
-func (p *page) says(want, script string) {
+// evaluatesTo runs an async script in the page and checks that it returns want. The script can call
+// until(f), which polls f until it returns a truthy value.
+func (p *page) evaluatesTo(want, script string) {
 	p.t.Helper()
 	if got := p.script(`(async () => {
 	const until = async f => { for (;;) { const got = await f(); if (got) return got; await new Promise(r => setTimeout(r, 50)) } }
 	` + script + "\n})()"); got != want {
-		p.t.Errorf("the page says %q, want %q", got, want)
+		p.t.Errorf("script result = %q, want %q", got, want)
 	}
 }
 
@@ -153,9 +159,10 @@ func usesCodeServer(p *page) {
 	p.url += "?folder=" + p.dir + `&payload=[["openFile","vscode-remote://host` + p.dir + `/hello.txt"]]`
 	out := p.opens(node, program, "--reconnection-grace-time", "1", "--auth", "none", "--bind-addr", p.upstreams[0], "--disable-telemetry",
 		"--disable-update-check", "--disable-workspace-trust", "--user-data-dir", filepath.Join(p.dir, "data"), p.dir)
+
 	p.reads("Hello-from-a-file")
-	p.visits("about:blank") // the editor has a process for each page, which ends a second later
-	harness.Eventually(p.t, pageWithin, "the page's process ends", func() error {
+	p.visits("about:blank") // the editor runs a process per page, which exits a second after the page is closed
+	harness.Eventually(p.t, pageWithin, "the editor's process for the page has exited", func() error {
 		if text := out.String(); !strings.Contains(text, "Extension Host Process exited") {
 			return errors.New(harness.Tail(text, 5))
 		}
@@ -167,13 +174,13 @@ func usesJupyter(p *page) {
 	p.opens(p.conda("jupyterlab", "jupyter-lab"), "--allow-root", "--no-browser", "--port="+port(p.upstreams[0]),
 		"--ServerApp.allow_remote_access=True", "--IdentityProvider.token=", "--ServerApp.root_dir="+p.dir,
 		"--LabApp.expose_app_in_browser=True")
-	p.says("42", `const app = await until(() => window.jupyterapp)
+	p.evaluatesTo("42", `const app = await until(() => window.jupyterapp)
 	const kernel = await app.serviceManager.kernels.startNew({name: 'python3'})
 	return await new Promise(done => {
 		kernel.requestExecute({code: '6*7'}).onIOPub = m =>
 			m.header.msg_type == 'execute_result' && done(m.content.data['text/plain'])
 	})`)
-	p.says("found", `const terminal = await window.jupyterapp.serviceManager.terminals.startNew()
+	p.evaluatesTo("found", `const terminal = await window.jupyterapp.serviceManager.terminals.startNew()
 	let text = ''
 	terminal.messageReceived.connect((_, m) => text += m.content)
 	terminal.send({type: 'stdin', content: ['echo 4$((1+1))\r']})
@@ -184,7 +191,7 @@ func usesJupyter(p *page) {
 func usesNodeRED(p *page) {
 	program := filepath.Join(p.apps, "node_modules/node-red/red.js")
 	p.opens("node", program, "--userDir", p.dir, "--port", port(p.upstreams[0]), "--define", "uiHost=127.0.0.1")
-	p.says("42", `await until(() => window.RED?.comms && RED.nodes.version())
+	p.evaluatesTo("42", `await until(() => window.RED?.comms && RED.nodes.version())
 	const said = new Promise(done => RED.comms.subscribe('debug', (_, m) => done(m.msg)))
 	const answer = await fetch('flows', {method: 'POST', headers: {
 		'Content-Type': 'application/json', 'Node-RED-API-Version': 'v1', 'Node-RED-Deployment-Type': 'full',
@@ -204,13 +211,14 @@ func (p *page) opensPrometheus(args ...string) {
 	}
 	p.opens(program, append(args, "--config.file="+p.writes("prometheus.yml", ""), "--storage.tsdb.path="+p.dir,
 		"--web.listen-address="+p.upstreams[0])...)
-	p.isAt(p.url + "classic/graph") // led there by redirects
+	p.isAt(p.url + "classic/graph") // reached through redirects
 }
 
-// usesPrometheusAlone has one that does not know its path, so that it loads nothing for its pages.
+// usesPrometheusAlone runs a Prometheus that does not know its external path, so its pages cannot load
+// their assets and only the API is checked.
 func usesPrometheusAlone(p *page) {
 	p.opensPrometheus()
-	p.says("42", `const answer = await fetch('../api/v1/query?query=vector(6*7)')
+	p.evaluatesTo("42", `const answer = await fetch('../api/v1/query?query=vector(6*7)')
 	return (await answer.json()).data.result[0].value[1]`)
 }
 
@@ -224,7 +232,7 @@ func usesSocketIO(p *page) {
 	program := filepath.Join(p.apps, "chat.mjs")
 	harness.StartProcess(p.t, p.mesh, "node", program, port(p.upstreams[1]))
 	p.opens("node", program, port(p.upstreams[0]))
-	p.says("websocket", `const socket = io()
+	p.evaluatesTo("websocket", `const socket = io()
 	const upgraded = new Promise(done => socket.io.engine.on('upgrade', t => done(t.name)))
 	await socket.emitWithAck('say', 'hello')
 	return await upgraded`)
@@ -237,16 +245,18 @@ func usesVite(p *page) {
 const show = text => document.body.textContent = text
 show(text)
 import.meta.hot.accept('./text.js', changed => show(changed.default))`)
+
 	p.opens("node", filepath.Join(p.apps, "node_modules/vite/bin/vite.js"), p.dir, "--host", "127.0.0.1",
 		"--port", port(p.upstreams[0]), "--strictPort")
 	p.reads("before")
-	p.says("", `window.opened = 'once'; return ''`)
+
+	p.evaluatesTo("", `window.opened = 'once'; return ''`)
 	harness.Eventually(p.t, pageWithin, "the page changes with the file", func() error {
-		p.writes("text.js", `export default 'after'`) // again, until the page listens
+		p.writes("text.js", `export default 'after'`) // rewrite on every attempt, in case the page is not yet listening for updates
 		if got := p.script("document.body.textContent"); got != "after" {
 			return errors.New(got)
 		}
 		return nil
 	})
-	p.says("once", `return window.opened`) // without loading it again
+	p.evaluatesTo("once", `return window.opened`) // the page was updated without a reload
 }

@@ -31,7 +31,7 @@ type poolerStory struct {
 	clients []*pgx.Conn
 }
 
-func TestPgBouncer(t *testing.T) {
+func TestPgBouncerStatementsStopWhenConnectionEnds(t *testing.T) {
 	t.Parallel()
 	s := &poolerStory{postgresStory: startPostgresStory(t, debianPostgres(t))}
 	s.sql("CREATE TABLE too_late (n int); GRANT ALL ON too_late TO owner")
@@ -57,8 +57,8 @@ func TestPgBouncer(t *testing.T) {
 			}
 		}
 		t.Logf("%d of %d cancellations were confirmed", confirmed, len(s.clients))
-		if confirmed == 0 { // on a busy machine, some confirmations come after the command's deadline
-			t.Error("the command warns about statements that have stopped")
+		if confirmed == 0 { // On a busy machine, some confirmations arrive after the command's deadline, so require only one.
+			t.Error("delete connection warned statement_may_run for every connection, want at least one confirmed cancellation")
 		}
 	})
 	s.stopsStatements("Terminate", s.ana, func() {
@@ -90,12 +90,13 @@ func (s *poolerStory) startPoolers(settings ...string) {
 	s.allow(allowBothUsers)
 }
 
-// namesMistypedDatabase checks that PgBouncer's error is not taken for a wrong password, and hidden.
+// namesMistypedDatabase checks that PgBouncer's error for an unknown database reaches the user, instead of
+// being mistaken for a wrong password and hidden.
 func (s *poolerStory) namesMistypedDatabase(port string) {
 	s.t.Helper()
 	_, err := pgx.Connect(s.t.Context(), s.tunnel(s.ana, port)+" dbname=shoq")
 	if err == nil || !strings.Contains(err.Error(), `database "shoq" does not exist`) {
-		s.t.Errorf("a mistyped database: %v", err)
+		s.t.Errorf("connect to a mistyped database: got error %v, want 'database \"shoq\" does not exist'", err)
 	}
 }
 
@@ -123,10 +124,10 @@ func (s *poolerStory) tunnel(u *postgresUser, port string) string {
 	return to + " user=owner"
 }
 
-// send writes messages to a new connection, without waiting for answers.
+// send opens a new connection and writes messages to it, without waiting for responses.
 func (s *poolerStory) send(to string, messages []byte) rawPostgres {
 	s.t.Helper()
-	conn, err := pgx.Connect(s.t.Context(), to) // connects asks for protocol 3.2, which PgBouncer 1.18 rejects
+	conn, err := pgx.Connect(s.t.Context(), to) // not s.connects, which asks for protocol 3.2; PgBouncer 1.18 rejects that
 	if err != nil {
 		s.t.Fatal(err)
 	}
@@ -192,7 +193,8 @@ func (s *poolerStory) awaitCount(want int, from string) {
 	})
 }
 
-// startBystanders has bob wait for a lock through each pooler. finish checks that the statements succeed.
+// startBystanders has bob wait for a lock through each pooler. finish releases the lock and checks that his
+// statements succeed.
 func (s *poolerStory) startBystanders(ports ...string) (finish func()) {
 	s.t.Helper()
 	s.sql("SELECT pg_advisory_lock(1)")
@@ -207,7 +209,7 @@ func (s *poolerStory) startBystanders(ports ...string) (finish func()) {
 		s.sql("SELECT pg_advisory_unlock(1)")
 		for _, raw := range waiting {
 			if got := raw.answers(nil); got != "I" {
-				s.t.Errorf("another client's statement ended with %s", got)
+				s.t.Errorf("the bystander's statement ended with %s, want I (idle, no error)", got)
 			}
 			raw.send(encodePostgres(&pgproto3.Terminate{}))
 		}
@@ -225,12 +227,13 @@ func (s *poolerStory) deleteConnection(id string) (mayRun bool) {
 	return strings.Contains(s.mesh.Run("delete", "connection", id, "--reason", "test", "-o", "json"), "statement_may_run")
 }
 
-// deleteUnconfirmed ends ana's connection, and expects both the command and the audit log to warn.
+// deleteUnconfirmed closes ana's connection, and expects both the command and the audit log to warn that
+// the cancellation is unconfirmed.
 func (s *poolerStory) deleteUnconfirmed() {
 	s.t.Helper()
 	id := s.connectionsOf(s.ana)[0]
 	if !s.deleteConnection(id) {
-		s.t.Error("the command reports a cancellation that the server has not confirmed")
+		s.t.Error("delete connection did not warn statement_may_run, although the server has not confirmed the cancellation")
 	}
 	harness.Eventually(s.t, harness.DoneWithin, "not_cancelled is recorded", func() error {
 		out, _ := s.mesh.Try("query", "audit", "--kind", "event", "--request", id)
@@ -238,11 +241,13 @@ func (s *poolerStory) deleteUnconfirmed() {
 	})
 }
 
-// dropsWaitingStatement ends a connection whose statement waits for the pool's only slot.
+// dropsWaitingStatement closes a connection whose statement is waiting for the pool's only slot, and checks
+// that the statement never runs.
 func (s *poolerStory) dropsWaitingStatement(port string) {
 	s.t.Helper()
 	finishBystander := s.startBystanders(port)
 	s.send(s.tunnel(s.ana, port), simpleQueries(quickInsert))
+
 	console, err := pgx.Connect(s.t.Context(), "host=127.0.0.1 dbname=pgbouncer user=owner port="+port+" password="+s.password)
 	if err != nil {
 		s.t.Fatal(err)
@@ -289,7 +294,7 @@ func (s *poolerStory) servesPipelineAndCopy(port string) {
 
 	for _, want := range []string{"22012 I", "T", "T", "I"} {
 		if got := raw.answers(nil); got != want {
-			s.t.Fatalf("the pipeline's answer is %q, want %q", got, want)
+			s.t.Fatalf("error codes and transaction status in the pipeline = %q, want %q", got, want)
 		}
 	}
 }

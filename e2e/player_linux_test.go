@@ -13,7 +13,8 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// playsARecording has ana work in a real terminal, and then finds and plays that, with the keyboard.
+// playsARecording has ana work in a real terminal, and then finds and plays the recording in the console,
+// by keyboard.
 func (b *checkedBrowser) playsARecording() {
 	s := startSSHStoryIn(b.t, func(testing.TB) *harness.DevMesh { return b.mesh }, recordsContent)
 	s.does("mkdir home/docs; touch home/notes.txt; ssh " + deploy + " uname")
@@ -24,7 +25,7 @@ func (b *checkedBrowser) playsARecording() {
 	term.types("echo helo\x7flo wrld\x1b[D\x1b[D\x1b[Do", "hello world\r\n")
 	term.types(`printf '<img src=x onerror=%s>\n\x73ecret\r\e[K' 'alert\x281\x29'`, "secret")
 	term.types("top -n 2 -d 0.2 -p $$; echo top $((6 * 7))", "top 42")
-	term.types("sleep 3; echo after $((2 + 2))", "after 4") // idle time
+	term.types("sleep 3; echo after $((2 + 2))", "after 4") // adds idle time to the recording
 	term.types("exit", "closed")
 
 	b.visits(b.mesh.In("eu-west").Console + "/recordings")
@@ -56,13 +57,15 @@ func (b *checkedBrowser) playsARecording() {
 	harness.Says(&s.CommandLine, false, id, "audit", "recordings", "--server", "build", "--user", "ana@example.com")
 	if text := s.Run("audit", "recording", id, "--screen"); !strings.Contains(text, "| $ echo hello world\n") ||
 		strings.Contains(text, "helo") || !strings.Contains(text, "erased line") {
-		b.t.Errorf("--screen: %s", text)
+		b.t.Errorf("audit recording --screen = %s, want the corrected command without the typo, and a note about the erased line",
+			text)
 	}
 	harness.Says(&s.CommandLine, false, "~ secret\n", "audit", "recording", id, "--screen", "--erased")
 	harness.Says(&s.CommandLine, false, `"kind":"erased","text":"secret"`, "audit", "recording", id, "--screen", "-o", "json")
 }
 
-// usesThePlayer moves the player's clock itself, so that no result depends on the speed of the machine.
+// usesThePlayer tests the player's controls. It fakes the player's clock, so that no result depends on the
+// speed of the machine.
 func (b *checkedBrowser) usesThePlayer() {
 	b.script(`window.shows = text => document.getElementById("screen").innerText.includes(text)
 		window.real = {setInterval, clearInterval}
@@ -76,9 +79,11 @@ func (b *checkedBrowser) usesThePlayer() {
 		b.script(`document.querySelector("` + on + `").focus(); ""`)
 		b.does("press a key on "+on, chromedp.KeyEvent(key))
 	}
+
 	b.is("it waits at the beginning", `!player.hidden && !shows("top 42") && play.textContent == "Play"`)
 	b.is("the controls are above the screen, whose height can change",
 		`play.getBoundingClientRect().bottom < player.querySelector(".terminal").getBoundingClientRect().top`)
+
 	presses("#seek", kb.End)
 	b.is("End shows the last screen", `shows("after 4") && !shows("secret") &&
 		!document.querySelector("main img")`)
@@ -86,6 +91,7 @@ func (b *checkedBrowser) usesThePlayer() {
 	b.script(`[...transcript.children].find(p => p.innerText.endsWith("notes.txt")).querySelector("b").click(); ""`)
 	b.is("a time in the transcript leads to its screen", `shows("notes.txt") && !shows("after 4") &&
 		getComputedStyle(document.querySelector("#screen .f4")).color == "rgb(138, 180, 248)"`)
+
 	presses("#marks", kb.ArrowDown)
 	b.is("the mark leads to the command", `seek.value == marks.value && !shows("docs") && ticks.children.length == 1`)
 
@@ -95,6 +101,7 @@ func (b *checkedBrowser) usesThePlayer() {
 	b.is("it pauses", `play.textContent == "Play" && pass(500) && seek.value - seek.min == 100`)
 	presses("#play", kb.Enter)
 	b.is("idle time is skipped", `playing() < seek.max - seek.min - 900 && shows("after 4")`)
+
 	presses("#skip", " ")
 	presses("#speed", kb.ArrowDown)
 	presses("#play", kb.Enter)
@@ -108,7 +115,8 @@ func (b *checkedBrowser) usesThePlayer() {
 func (b *checkedBrowser) is(what, condition string) {
 	b.t.Helper()
 	if b.script(fmt.Sprintf("String(%s)", condition)) != "true" {
-		b.t.Errorf("not true: %s\n%s", what, b.script(`seek.outerHTML + seek.value + player.innerText`))
+		b.t.Errorf("page check failed, want: %s\nplayer state: %s",
+			what, b.script(`seek.outerHTML + seek.value + player.innerText`))
 	}
 }
 

@@ -22,7 +22,8 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// TestPostgres has Debian's PostgreSQL, with its programs and pgx. TestPostgresInterop has the rest.
+// TestPostgres tests Debian's PostgreSQL with its own client tools and pgx. TestPostgresInterop covers
+// other versions and clients.
 func TestPostgres(t *testing.T) {
 	t.Parallel()
 	s := startPostgresStory(t, debianPostgres(t))
@@ -32,7 +33,7 @@ func TestPostgres(t *testing.T) {
 	s.isCheckedByDoctor()
 	s.servesTools()
 	s.servesPgx()
-	s.cancelsWhatIsHeld()
+	s.cancelsPartlySentStatements()
 	s.isEndedByAnAdministrator()
 	s.endsStatements()
 }
@@ -41,6 +42,7 @@ func TestPostgresInterop(t *testing.T) {
 	if os.Getenv("IAPMESH_APPS") == "" {
 		t.Skip("make e2e-apps runs this test")
 	}
+
 	newest := filepath.Join(os.Getenv("IAPMESH_APPS"), "postgresql/bin")
 	source, err := filepath.Abs("testdata/postgres/Orders.java")
 	for _, name := range []string{jdbcDriver, newest} {
@@ -48,6 +50,7 @@ func TestPostgresInterop(t *testing.T) {
 			harness.Lacks(t, name+" (libpostgresql-jdbc-java, and conda-forge's postgresql)")
 		}
 	}
+
 	for version, programs := range map[string]string{"3.0": debianPostgres(t), "3.2": newest} {
 		t.Run("server with protocol "+version, func(t *testing.T) {
 			s := startPostgresStory(t, programs)
@@ -67,7 +70,7 @@ END`, "7")
 			s.choosesTheRole()
 			s.servesTools()
 			s.servesPgx()
-			s.cancelsWhatIsHeld()
+			s.cancelsPartlySentStatements()
 			s.endsStatements()
 		})
 	}
@@ -80,9 +83,10 @@ func (s *postgresStory) choosesTheRole() {
 	s.ana.isRefused(postgresHost, "psql -X -U owner -c ''", `FATAL: +iapmesh: .*/.iapmesh/access/owner to request`)
 	s.bob.isRefused(postgresHost, "psql -X -U postgres -c ''", `FATAL: +iapmesh: .*access`)
 	s.ana.isRefused(postgresHost, "psql -X -U reader absent -c ''", `database "absent" does not exist`)
+
 	signsInCommandLine(s.ana.person, s.mesh.In("eu-west"), "other.localhost", s.ana.env)
 	s.ana.isRefused("other.localhost", "psql -X -U reader -c ''", `FATAL: +iapmesh: .*This is a configuration problem`)
-	harness.Eventually(s.t, harness.DoneWithin, "the audit log says why", func() error {
+	harness.Eventually(s.t, harness.DoneWithin, "the audit log records the certificate error", func() error {
 		if out, err := s.mesh.Try("audit", "query", "--route", "other"); !strings.Contains(out, "verify certificate") {
 			return fmt.Errorf("%s: %w", out, err)
 		}
@@ -97,6 +101,7 @@ func (s *postgresStory) findsWhoDroppedATable() {
 	if err != nil {
 		s.t.Fatal(err)
 	}
+
 	for text, want := range map[string]string{
 		"drop table INVOICES": "sql=DROP TABLE invoices_2025", strings.TrimSpace(string(out)): "event=logged_in",
 	} {
@@ -108,25 +113,29 @@ func (s *postgresStory) findsWhoDroppedATable() {
 			return nil
 		})
 	}
+
 	s.mesh.ConsoleFinds("q=ana@example.com", "PostgreSQL as ", " statement")
 	s.mesh.ConsoleFinds("q=drop+table&answer=event", "<code>DROP TABLE invoices_2025", s.bob.person.Username)
 	s.mesh.ConsoleFinds("user=ana@example.com&answer=event", "<code>SELECT current_user, ", "--user ana@example.com")
 }
 
-// isCheckedByDoctor has a password that is changed at the database, and set back there. A user has failed at
-// the route whose certificate is wrong.
+// isCheckedByDoctor checks that status and doctor report failed logins, while a password is changed in the
+// database and then changed back. It expects that a user has already failed to connect to the route with
+// the wrong certificate.
 func (s *postgresStory) isCheckedByDoctor() {
 	s.t.Helper()
 	warnsOfLogin(s.mesh, "other", "TLS fails: tls: failed to verify certificate")
+
 	s.sql("ALTER ROLE reader PASSWORD 'another'")
 	s.ana.isRefused(postgresHost, "psql -X -U reader -c ''", `FATAL: +iapmesh: .*This is a configuration problem`)
 	warnsOfLogin(s.mesh, "orders", "it refuses the password of the role reader, from the secret orders-reader")
+
 	s.sql("ALTER ROLE reader PASSWORD '" + s.password + "'")
 	doctorSays(s.mesh, "the mesh can log in as reader", "the mesh can log in as owner", "TLS fails")
 	warnsOfLogin(s.mesh, "orders", "")
 }
 
-// interrupts presses Ctrl-C in psql.
+// interrupts sends SIGINT to psql, as Ctrl-C does, and checks that its statement is canceled.
 func (u *postgresUser) interrupts(psql string) {
 	u.t.Helper()
 	cmd, out := u.command(postgresHost, psql+`-c 'SELECT pg_sleep(1000)' & read -r; kill -INT $!; wait`), &harness.Output{}
@@ -135,17 +144,19 @@ func (u *postgresUser) interrupts(psql string) {
 	if err = errors.Join(err, cmd.Start()); err != nil {
 		u.t.Fatal(err)
 	}
+
 	u.awaitSleepers(1)
 	fmt.Fprintln(press)
 	u.awaitSleepers(0)
+
 	if err := cmd.Wait(); !strings.Contains(out.String(), "canceling statement due to user request") {
-		u.t.Errorf("psql: %v: %s", err, out)
+		u.t.Errorf("psql after SIGINT: error %v, stderr %s; want \"canceling statement due to user request\"", err, out)
 	}
 }
 
 func (s *postgresStory) servesTools() {
 	s.t.Helper()
-	s.ana.flags = []string{"--password-file", "kept"} // her psql logs in by SCRAM from now on
+	s.ana.flags = []string{"--password-file", "kept"} // from now on, her psql logs in with SCRAM
 	s.bob.prints(`export PGUSER=owner; pgbench -iq -I dtg
 		for mode in simple extended prepared; do pgbench -n -M $mode -t 3 -b simple-update | grep -c 'processed: 3/3'; done
 		printf '\\startpipeline\nSELECT 1;\nSELECT 2;\n\\endpipeline\n' | pgbench -n -M prepared -t 3 -f - | grep -c 'processed: 3/3'
@@ -176,47 +187,50 @@ func (s *postgresStory) servesPgx() {
 	conn, ctx := s.connects(to+" user=owner"), s.t.Context()
 	if l, err := net.Listen("tcp", "[::1]:0"); err == nil {
 		l.Close()
-		s.connects(to + " user=owner host=::1") // so nobody else can listen there
+		s.connects(to + " user=owner host=::1") // the CLI must hold ::1 too, so that nobody else can listen there
 	}
-	fails := func(code string, err error) {
+
+	wantSQLState := func(code string, err error) {
 		s.t.Helper()
 		var got *pgconn.PgError
 		if errors.As(err, &got); got == nil && (err != nil || code != "") || got != nil && got.Code != code {
-			s.t.Fatalf("got %v, want error %q", err, code)
+			s.t.Fatalf("got error %v, want SQLSTATE %q (empty means success)", err, code)
 		}
 	}
+
 	_, err := conn.Exec(ctx, "CREATE TABLE pgx (n int UNIQUE, late int UNIQUE DEFERRABLE INITIALLY DEFERRED); LISTEN news")
-	fails("", err)
+	wantSQLState("", err)
 	_, err = conn.CopyFrom(ctx, pgx.Identifier{"pgx"}, []string{"n", "late"}, pgx.CopyFromRows([][]any{{1, 1}, {2, 2}}))
-	fails("", err)
+	wantSQLState("", err)
 	_, err = conn.Exec(ctx, "SELECT $1::text::int", "top-secret")
-	fails("22P02", err)
+	wantSQLState("22P02", err)
 	_, err = conn.Exec(ctx, "INSERT INTO pgx (late) VALUES ($1)", 1)
-	fails("23505", err)
+	wantSQLState("23505", err)
 
 	var batch pgx.Batch
 	for _, sql := range []string{"UPDATE pgx SET n = n", "INSERT INTO pgx VALUES (1)", "DELETE FROM pgx"} {
 		batch.Queue(sql)
 	}
-	fails("23505", conn.SendBatch(ctx, &batch).Close())
+	wantSQLState("23505", conn.SendBatch(ctx, &batch).Close())
 
 	var rows pgx.Batch
 	for n := range 5 {
 		rows.Queue("INSERT INTO pgx (n) VALUES ($1 + 10)", n%4)
 	}
-	fails("23505", conn.SendBatch(ctx, &rows).Close())
+	wantSQLState("23505", conn.SendBatch(ctx, &rows).Close())
+
 	var length int
-	fails("", conn.QueryRow(ctx, "SELECT length($1::text)", strings.Repeat("x", 5<<20)).Scan(&length))
+	wantSQLState("", conn.QueryRow(ctx, "SELECT length($1::text)", strings.Repeat("x", 5<<20)).Scan(&length))
 	if length != 5<<20 {
-		s.t.Errorf("the database got %d bytes of a long parameter", length)
+		s.t.Errorf("length of the 5 MiB parameter in the database = %d, want 5242880", length)
 	}
 
 	s.sql("NOTIFY news, 'hello'")
 	if n, err := conn.WaitForNotification(ctx); err != nil || n.Payload != "hello" {
-		s.t.Errorf("notification %v, %v", n, err)
+		s.t.Errorf("notification = %v, error %v; want the payload \"hello\"", n, err)
 	}
 
-	// COPY as libpq sends it with parameters: the database ignores the first Sync.
+	// Send COPY as libpq does when it has parameters. The database ignores the first Sync.
 	raw := conn.PgConn().Frontend()
 	for _, m := range []pgproto3.FrontendMessage{
 		&pgproto3.Parse{Query: "COPY pgx (n) FROM STDIN"}, &pgproto3.Bind{}, &pgproto3.Execute{}, &pgproto3.Sync{},
@@ -225,7 +239,7 @@ func (s *postgresStory) servesPgx() {
 	} {
 		raw.Send(m)
 	}
-	fails("", raw.Flush())
+	wantSQLState("", raw.Flush())
 
 	id := s.bob.hasRecorded(`error=22P02 event=result piece`, `command=COMMIT .*error=23505`,
 		`command=UPDATE 2 .*rows=2`, `error=23505 .*message=duplicate key.* sql=INSERT INTO pgx VALUES`,
@@ -236,7 +250,8 @@ func (s *postgresStory) servesPgx() {
 	}
 }
 
-// endsStatements has statements run when the user's computer fails, and when access ends. More wait behind each.
+// endsStatements checks that running statements are canceled when the user's client dies and when the
+// user's access is revoked. More statements are queued behind each one, and must not run.
 func (s *postgresStory) endsStatements() {
 	s.t.Helper()
 	sleeps := func() *os.Process {
@@ -251,31 +266,37 @@ func (s *postgresStory) endsStatements() {
 		s.awaitSleepers(1)
 		return process
 	}
+
 	if err := sleeps().Kill(); err != nil {
 		s.t.Fatal(err)
 	}
 	s.awaitSleepers(0)
+
 	sleeps()
 	s.mesh.Run("revoke", "user", s.bob.person.Username, "--wait")
 	s.awaitSleepers(0)
 	s.bob.hasRecorded(`error=interrupted .*sql=SELECT pg_sleep`)
-	s.sql("CREATE TABLE too_late ()") // it fails if theirs has run
+	s.sql("CREATE TABLE too_late ()") // this fails if one of the queued statements has run
 	s.mesh.VerifiesAuditLog()
 }
 
-// TestPostgresSpeed compares a postgres:// route with a tcp:// route, across two regions. Only the first has TLS
-// to the database. IAPMESH_DUMP_MB is the size of the dump.
-// Budgets: half the speed and constant memory for the dump, and one disk sync per statement.
+// TestPostgresSpeed compares a postgres:// route with a tcp:// route, across two regions. Only the
+// postgres:// route uses TLS to the database. IAPMESH_DUMP_MB sets the size of the dump.
+//
+// The dump must reach at least half the speed, with constant memory, and each statement may cost one disk
+// sync.
 func TestPostgresSpeed(t *testing.T) {
 	if os.Getenv("IAPMESH_APPS")+os.Getenv("IAPMESH_DUMP_MB") == "" {
 		t.Skip("make e2e-apps runs this test")
 	}
+
 	s := startPostgresStory(t, debianPostgres(t))
 	node := s.mesh.In("us-east")
 	signsInCommandLine(s.bob.person, s.mesh.In("eu-west"), "tcp.localhost", s.bob.env)
 	s.sql("SET ROLE owner; CREATE UNLOGGED TABLE orders AS SELECT i, repeat(md5(i::text), 31) AS text " +
 		"FROM generate_series(1, 1010 * " + cmp.Or(os.Getenv("IAPMESH_DUMP_MB"), "1000") + ") AS i")
-	s.sql("VACUUM orders") // or the first dump would write hint bits
+	s.sql("VACUUM orders") // otherwise the first dump would write hint bits
+
 	run := func(host, script string) (out string, took, cpu time.Duration) {
 		if host != postgresHost {
 			script = "export PGHOST=127.0.0.1 PGPORT=$IAPMESH_CONNECT_PORT PGSSLMODE=disable PGPASSWORD=" + s.password + "; " + script
@@ -283,7 +304,7 @@ func TestPostgresSpeed(t *testing.T) {
 		began, before := time.Now(), harness.ProcessCPU(t, node.PID)
 		text, err := s.bob.command(host, "export PGUSER=owner; "+script).CombinedOutput()
 		if err != nil {
-			t.Fatalf("%s: %v\n%s", script, err, text)
+			t.Fatalf("%s failed: %v\n%s", script, err, text)
 		}
 		return strings.TrimSpace(string(text)), time.Since(began), harness.ProcessCPU(t, node.PID) - before
 	}
@@ -295,12 +316,13 @@ func TestPostgresSpeed(t *testing.T) {
 	t.Logf("pg_dump of %s bytes: tcp:// %.1f s (CPU of the database's proxy %s), postgres:// %.1f s (CPU %s): "+
 		"%.2f of the speed; peak memory grew by %d MB", got, plain.Seconds(), plainCPU, recorded.Seconds(), cpu, ratio, grown>>20)
 	if got != want || ratio < 0.5 || grown > maxGrowth {
-		t.Errorf("want %s bytes, half of the speed, and at most %d MB", want, maxGrowth>>20)
+		t.Errorf("pg_dump through postgres://: %v bytes, speed ratio %v, memory grew by %v bytes; want %s bytes, a ratio of at least 0.5, and at most %d MB",
+			got, ratio, grown, want, maxGrowth>>20)
 	}
 
 	_, to := s.bob.listens()
 	if grown := s.sendsLongParameter(s.connects(to+" user=owner"), 100, node.PID); grown > maxGrowth {
-		t.Errorf("with a parameter of 100 MB, peak memory grew by %d MB", grown>>20)
+		t.Errorf("a 100 MB parameter grew peak memory by %d MB, want at most maxGrowth", grown>>20)
 	}
 
 	const statements = 500
@@ -315,14 +337,14 @@ func TestPostgresSpeed(t *testing.T) {
 		syncs = auditSyncs(node) - syncs
 		t.Logf("%s: tcp:// %.2f ms, postgres:// %.2f ms; %.0f syncs for %d statements in %.1f s", mode, plain, latency(out),
 			syncs, statements, took.Seconds())
-		// The connection has some records of its own, and the node writes a checkpoint each second.
+		// Allow for the connection's own records, and for the checkpoint that the node writes every second.
 		if syncs < statements || syncs > statements+12+2*took.Seconds() {
-			t.Error("want one sync for each statement")
+			t.Errorf("%v audit log syncs for %v statements, want about one per statement", syncs, statements)
 		}
 	}
 }
 
-// auditSyncs is how often the node has synced its audit log.
+// auditSyncs returns how many times the node has synced its audit log.
 func auditSyncs(r harness.Region) float64 {
 	r.Mesh.T.Helper()
 	answer, err := http.Get("http://" + r.Ops + "/metrics")
@@ -330,7 +352,7 @@ func auditSyncs(r harness.Region) float64 {
 		r.Mesh.T.Fatal(err)
 	}
 	defer answer.Body.Close()
-	text, _ := io.ReadAll(answer.Body) // a part lacks the number
+	text, _ := io.ReadAll(answer.Body) // after a partial read, numberAfter fails the test
 	return numberAfter(r.Mesh.T, string(text), "\niapmesh_audit_spool_fsync_seconds_count ")
 }
 
@@ -339,7 +361,7 @@ func numberAfter(t testing.TB, text, label string) float64 {
 	_, rest, _ := strings.Cut(text, label)
 	n, err := strconv.ParseFloat(regexp.MustCompile(`^[\d.]*`).FindString(rest), 64)
 	if err != nil {
-		t.Fatalf("no number after %q in %s", label, harness.Tail(text, 30))
+		t.Fatalf("found no number after %q in:\n%s", label, harness.Tail(text, 30))
 	}
 	return n
 }

@@ -23,12 +23,14 @@ const (
 	jdbcDriver      = "/usr/share/java/postgresql.jar"
 )
 
-// importPort is where a program reaches the database from far away.
+// importPort is a local port that reaches the database with simulated latency, and its password.
 type importPort struct{ port, password string }
 
-// BenchmarkPostgresImport compares imports over a postgres:// route that records content with a tcp:// route,
-// across two regions. Only the first has TLS to the database. Each iteration has one turn of each, and the
-// ratio is the median of the iterations. Budget: twice as long.
+// BenchmarkPostgresImport compares imports over a postgres:// route that records content with imports over
+// a tcp:// route, across two regions. Only the postgres:// route uses TLS to the database. Each iteration
+// imports once over each route, and the reported ratio is the median over the iterations. The budget is a
+// ratio of 2.
+//
 // Run it as root, with IAPMESH_BIN set and -benchtime 5x. JDBC needs java and libpostgresql-jdbc-java.
 func BenchmarkPostgresImport(b *testing.B) {
 	s := startPostgresStory(b, debianPostgres(b))
@@ -45,7 +47,7 @@ func BenchmarkPostgresImport(b *testing.B) {
 		var ratios []float64
 		for b.Loop() {
 			for turn := range ports {
-				i := (turn + len(ratios)) % 2 // each is the first in turn
+				i := (turn + len(ratios)) % 2 // alternate which route goes first
 				s.sql("DROP TABLE IF EXISTS imported; SELECT lo_unlink(oid) FROM pg_largeobject_metadata; " + prepare)
 				seconds[i] = append(seconds[i], imports(ports[i]).Seconds())
 				s.sql(fmt.Sprintf("SELECT 1 / (count(*) = %d)::int FROM imported", importRows))
@@ -58,6 +60,7 @@ func BenchmarkPostgresImport(b *testing.B) {
 		b.ReportMetric(harness.Median(seconds[1]), "postgres-s")
 		b.ReportMetric(harness.Median(ratios), "ratio")
 	}
+
 	b.Run("pgx", func(b *testing.B) { compare(b, table, s.importsByPgx) })
 	b.Run("JDBC", func(b *testing.B) {
 		source, err := filepath.Abs("testdata/postgres/Import.java")
@@ -99,10 +102,12 @@ func (s *postgresStory) importsByPgx(at importPort) time.Duration {
 	s.t.Helper()
 	conn := s.connects(at.String())
 	defer conn.Close(s.t.Context())
+
 	var batch pgx.Batch
 	for n := range importRows {
 		batch.Queue("INSERT INTO imported VALUES ($1, $2)", n, fmt.Sprint("customer ", n, " of the imported file"))
 	}
+
 	began := time.Now()
 	if err := conn.SendBatch(s.t.Context(), &batch).Close(); err != nil {
 		s.t.Fatal(err)
@@ -118,24 +123,25 @@ func (s *postgresStory) runsAt(at importPort, script string) string {
 		"PGPASSWORD=" + at.password, "PGSSLMODE=disable"})
 	out, err := cmd.CombinedOutput()
 	if err != nil {
-		s.t.Fatalf("%s: %v\n%s", script, err, harness.Tail(string(out), 20))
+		s.t.Fatalf("%s failed: %v\n%s", script, err, harness.Tail(string(out), 20))
 	}
 	return string(out)
 }
 
-// sendsLongParameter returns by how many bytes the peak memory of a process has grown meanwhile.
+// sendsLongParameter sends a query with a parameter of the given size, and returns by how many bytes the
+// peak memory of process pid grew.
 func (s *postgresStory) sendsLongParameter(conn *pgx.Conn, megabytes, pid int) int {
 	s.t.Helper()
-	harness.WriteFile(s.t, fmt.Sprintf("/proc/%d/clear_refs", pid), "5") // the peak begins anew
+	harness.WriteFile(s.t, fmt.Sprintf("/proc/%d/clear_refs", pid), "5") // reset the peak memory counter
 	before, size, got := peakMemory(s.t, pid), megabytes*1_000_000, 0
 	err := conn.QueryRow(s.t.Context(), "SELECT length($1::text)", strings.Repeat("x", size)).Scan(&got)
 	if err != nil || got != size {
-		s.t.Fatalf("the database got %d of %d bytes: %v", got, size, err)
+		s.t.Fatalf("the database received %d of the parameter's %d bytes (error %v), want all of them", got, size, err)
 	}
 	return max(0, peakMemory(s.t, pid)-before)
 }
 
-// delayedPort returns a port that leads to another one, with a delay in each direction.
+// delayedPort returns a port that forwards to another port, with a delay in each direction.
 func delayedPort(t testing.TB, to string, delay time.Duration) string {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
@@ -143,6 +149,7 @@ func delayedPort(t testing.TB, to string, delay time.Duration) string {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { l.Close() })
+
 	go func() {
 		for {
 			near, err := l.Accept()
@@ -166,6 +173,7 @@ func copyLater(to, from net.Conn, delay time.Duration) {
 		data []byte
 		due  time.Time
 	}
+
 	underWay := make(chan packet, 4096)
 	go func() {
 		defer close(underWay)
@@ -178,9 +186,10 @@ func copyLater(to, from net.Conn, delay time.Duration) {
 			underWay <- packet{bytes.Clone(buffer[:n]), time.Now().Add(delay)}
 		}
 	}()
+
 	defer to.Close()
 	for p := range underWay {
 		<-time.After(time.Until(p.due))
-		_, _ = to.Write(p.data) // the other direction closes from
+		_, _ = to.Write(p.data) // after a failed write, the copy in the opposite direction closes the source connection
 	}
 }

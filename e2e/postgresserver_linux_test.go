@@ -16,11 +16,12 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// postgresStory is a real PostgreSQL behind the mesh, set up as docs/postgresql.md says. Only us-east reaches
-// it, and users come to eu-west. ana may be the role reader, and bob any.
+// postgresStory is a real PostgreSQL server behind the mesh, set up as docs/postgresql.md describes. Only
+// us-east can reach it, and users connect to eu-west. ana may use the role reader, and bob may use any
+// role.
 type postgresStory struct {
 	*databaseStory
-	direct   *pgx.Conn // as the superuser, without the mesh
+	direct   *pgx.Conn // connection as the superuser that bypasses the mesh
 	ana, bob *postgresUser
 }
 
@@ -55,12 +56,14 @@ func startPostgresStoryIn(t testing.TB, mesh func(testing.TB) *harness.DevMesh, 
 		"a long random text", s.password, "okta/data", "dev/engineering", "okta/dba", "dev/finance", "[okta]", "[dev]",
 		`10.0.0.7:5432"`, fmt.Sprintf(`127.0.0.1:%s", ca: %q`, s.port, s.ca), "eu-west", "us-east",
 		"db.example.com", postgresHost).Replace(string(page)), 3)
+
 	s.sql(guide[0][1] + "CREATE ROLE owner LOGIN CREATEROLE PASSWORD '" + s.password + "'; GRANT ALL ON SCHEMA public TO owner")
 	for line := range strings.Lines(guide[1][1]) {
 		args := strings.Fields(line)[1:]
 		harness.WriteFile(t, filepath.Join(s.mesh.Dir, args[len(args)-1]), s.password+"\n")
 		s.mesh.Run(args...)
 	}
+
 	route := guide[2][1] + "audit: {content: true}\n"
 	unverified := strings.NewReplacer("name: orders", "name: other", postgresHost, "other.localhost",
 		"ca: ", "server_name: other.example.com, ca: ").Replace(route)
@@ -70,13 +73,14 @@ func startPostgresStoryIn(t testing.TB, mesh func(testing.TB) *harness.DevMesh, 
 		"hosts: [tcp.localhost], upstreams: [{url: 'tcp://127.0.0.1:%s', region: us-east}], identity_providers: [dev], "+
 		"allow: [{groups: [dev/finance]}]}", s.port))
 	s.mesh.Run("apply", "-f", "orders.yaml", "--wait")
+
 	const database = "PGDATABASE=postgres"
 	s.ana, s.bob = &postgresUser{s, s.signsIn("ana", database)}, &postgresUser{s, s.signsIn("bob", database)}
 	return s
 }
 
-// startServer starts a database that takes connections over TCP only with a password. For the role reader it
-// wants TLS, too.
+// startServer starts a database that requires a password for TCP connections. For the role reader, it also
+// requires TLS.
 func (s *postgresStory) startServer() {
 	s.t.Helper()
 	harness.WriteFile(s.t, s.dir+"/hba", "local all postgres trust\nhost all owner 127.0.0.1/32 scram-sha-256\n"+
@@ -103,7 +107,7 @@ func (s *postgresStory) sql(text string) {
 	}
 }
 
-// awaitSleepers waits until so many statements are in pg_sleep.
+// awaitSleepers waits until exactly want statements are blocked in pg_sleep.
 func (s *postgresStory) awaitSleepers(want int) {
 	s.t.Helper()
 	harness.Eventually(s.t, harness.DoneWithin, fmt.Sprint(want, " statements sleep"), func() error {
@@ -116,7 +120,7 @@ func (s *postgresStory) awaitSleepers(want int) {
 	})
 }
 
-// postgresUser is a databaseUser of PostgreSQL.
+// postgresUser is a databaseUser with access to the PostgreSQL fixture.
 type postgresUser struct {
 	*postgresStory
 	*databaseUser

@@ -18,7 +18,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev"
 )
 
-// TestPowerCutLosesOnlyUnsyncedFiles proves the method on which the other tests of power cuts rely.
+// TestPowerCutLosesOnlyUnsyncedFiles validates the power cut simulation that the other power cut tests rely
+// on.
 func TestPowerCutLosesOnlyUnsyncedFiles(t *testing.T) {
 	t.Parallel()
 	if !harness.WithOwnDisks(t) {
@@ -37,10 +38,10 @@ func TestPowerCutLosesOnlyUnsyncedFiles(t *testing.T) {
 		disk.CutPower()
 
 		if got := textOf(t, synced); got != "kept" {
-			t.Fatalf("the synced file contains %q", got)
+			t.Fatalf("synced file after the power cut = %q, want \"kept\"", got)
 		}
 		if hidden, _ := filepath.Glob(filepath.Join(disk.Dir, ".*")); len(hidden) > 0 {
-			t.Fatalf("the synced file has a second name: %v", hidden)
+			t.Fatalf("hidden files after the power cut = %v, want no leftover temporary name for the synced file", hidden)
 		}
 		if got, _ := os.ReadFile(unsynced); string(got) == "lost" {
 			return errors.New("the file has survived")
@@ -49,7 +50,7 @@ func TestPowerCutLosesOnlyUnsyncedFiles(t *testing.T) {
 	})
 }
 
-func TestPowerCutsWithRaft(t *testing.T) {
+func TestPowerCutsLoseNothingAcknowledgedWithRaft(t *testing.T) {
 	t.Parallel()
 	if !harness.WithOwnDisks(t) {
 		return
@@ -64,14 +65,14 @@ func TestPowerCutsWithRaft(t *testing.T) {
 	s.recoversLastCommit()
 }
 
-func TestPowerCutWithEtcd(t *testing.T) {
+func TestPowerCutKeepsCommittedBlockWithEtcd(t *testing.T) {
 	t.Parallel()
 	binary := program(t, "etcd", "debian")
 	if !harness.WithOwnDisks(t) {
 		return
 	}
 
-	const clients, peers = "http://127.0.0.1:2379", "http://127.0.0.1:2380" // in the test's own network
+	const clients, peers = "http://127.0.0.1:2379", "http://127.0.0.1:2380" // fixed ports are safe in the test's own network namespace
 	disk := harness.NewDisk(t, t.TempDir())
 	start := func() (kill func()) {
 		cmd := exec.Command(binary, "--data-dir="+disk.Dir, "--listen-client-urls="+clients,
@@ -85,6 +86,7 @@ func TestPowerCutWithEtcd(t *testing.T) {
 		t.Cleanup(kill)
 		return kill
 	}
+
 	kill := start()
 	s := startPowerStory(t, "store: {engine: etcd, endpoints: ['"+clients+"']}\n")
 	blocked := s.proxy.SignsIn()
@@ -103,7 +105,7 @@ type powerStory struct {
 	*harness.MixedMesh
 	aggregator, us, ap *harness.MixedNode // the control nodes
 	proxy              *harness.MixedNode
-	valid              harness.Member // is never revoked
+	valid              harness.Member // a user who is never revoked
 }
 
 func startPowerStory(t *testing.T, controlConfig string) *powerStory {
@@ -113,7 +115,8 @@ func startPowerStory(t *testing.T, controlConfig string) *powerStory {
 		proxy: m.Named("px-us"), valid: m.Named("px-us").SignsIn()}
 }
 
-// keepsAuditRecords cuts the power of all nodes while they serve requests.
+// keepsAuditRecords cuts the power of all nodes while they serve requests, and checks that every answered
+// request is in the audit log.
 func (s *powerStory) keepsAuditRecords() {
 	var answered harness.Output // request IDs
 	var count atomic.Int64
@@ -133,7 +136,7 @@ func (s *powerStory) keepsAuditRecords() {
 			}
 		})
 	}
-	harness.Eventually(s.T, harness.LoadWithin, "requests are served", func() error {
+	harness.Eventually(s.T, harness.LoadWithin, "at least 50 requests are served", func() error {
 		if n := count.Load(); n < 50 {
 			return fmt.Errorf("only %d were", n)
 		}
@@ -155,8 +158,9 @@ func (s *powerStory) keepsAuditRecords() {
 	s.IsHealthy()
 }
 
-// keepsLastCommit has the leader, a follower and a proxy return alone. The aggregator stays off from here on:
-// its confirmation would cause another commit, whose log entry records that the block is committed.
+// keepsLastCommit checks that the leader, a follower and a proxy each still enforce the last block when
+// they restart alone. The aggregator stays off from here on: its confirmation would cause another commit,
+// whose log entry records that the block is committed.
 func (s *powerStory) keepsLastCommit() {
 	blocked, nodes := s.proxy.SignsIn(), []*harness.MixedNode{s.us, s.ap, s.proxy}
 	harness.CutPower(s.aggregator)
@@ -186,12 +190,14 @@ func (s *powerStory) keepsUnsyncedFilesOfKilledProcess() {
 		harness.CutPower(n)
 
 		if got, err := os.ReadFile(file); string(got) != string(content) {
-			s.T.Fatalf("%s has lost %s: %d of %d bytes are left (%v)", n.Name, name, len(got), len(content), err)
+			s.T.Fatalf("%s: %s has %d of %d bytes after the power cut (error %v), want it intact",
+				n.Name, name, len(got), len(content), err)
 		}
 	}
 }
 
-// keepsSignedDenial blocks a user while all control nodes are off.
+// keepsSignedDenial blocks a user while all control nodes are off, and checks that the proxy still enforces
+// the block after a power cut.
 func (s *powerStory) keepsSignedDenial() {
 	harness.PowerOn(s.proxy)
 	blocked := s.proxy.SignsIn()
@@ -220,7 +226,7 @@ func (s *powerStory) keepsRevocationsWhileStateIsUnwritable() {
 	harness.PowerOn(s.us, s.ap)
 	s.awaitRefusal(blocked, s.ap)
 	s.awaitRefusal(signedOut, s.ap)
-	s.blocks(s.us.SignsIn(), s.proxy) // a later commit, so the proxy has seen both
+	s.blocks(s.us.SignsIn(), s.proxy) // once the proxy enforces this later commit, it has seen both revocations
 	s.proxy.Disk.Sync()
 	harness.CutPower(s.us, s.ap, s.proxy)
 	chattr("-i")
@@ -245,8 +251,8 @@ func (s *powerStory) recoversLastCommit() {
 	}
 }
 
-// blocks commits a block, and waits until nodes enforce it. The command does not wait for the nodes that are
-// off, because another commit in the meantime would hide a missing sync.
+// blocks commits a block, and waits until the given nodes enforce it. The command does not wait for nodes
+// that are powered off, because another commit in the meantime would hide a missing sync.
 func (s *powerStory) blocks(u harness.Member, nodes ...*harness.MixedNode) {
 	s.T.Helper()
 	harness.Says(&s.CommandLine, true, "committed", "revoke", "user", u.Subject, "--block", "--wait", "--wait-timeout=1ms")
@@ -257,7 +263,7 @@ func (s *powerStory) blocksAtProxy(u harness.Member) {
 	s.T.Helper()
 	out, err := s.Try("revoke", "user", u.Subject, "--block", "--address", s.proxy.API)
 	if exit, ok := errors.AsType[*exec.ExitError](err); !ok || exit.ExitCode() != 4 {
-		s.T.Fatalf("want exit status 4 for a block that is not committed: %v\n%s", err, out)
+		s.T.Fatalf("revoke user --block without a leader: got error %v, want exit status 4 (not committed):\n%s", err, out)
 	}
 }
 

@@ -17,7 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// What the examples of a manual assume that the reader already has.
+// Configuration that the manual's examples assume the reader already has.
 const (
 	assumedNode = "name: a\nregion: b\nroles: [proxy, control, aggregator]\n" +
 		"listen: {mesh: '10.0.0.1:7443', proxy: '10.0.0.1:443'}\n"
@@ -32,17 +32,18 @@ var (
 	yamlExample = regexp.MustCompile("(?ms)^ *```yaml\n(.*?)^ *```$")
 )
 
-// TestExamplesOfReleasedManuals applies the configuration examples of every release with this program.
+// TestExamplesOfReleasedManuals checks that the current build accepts the configuration examples in the
+// manual of every release.
 func TestExamplesOfReleasedManuals(t *testing.T) {
 	t.Parallel()
-	if !harness.InOwnNetwork(t) { // the examples name real hosts, which the leader would contact
+	if !harness.InOwnNetwork(t) { // The examples name real hosts, which the leader would otherwise contact.
 		return
 	}
 
 	text, err := os.ReadFile("../RELEASES")
 	releases := releaseLine.FindAllStringSubmatch(string(text), -1)
 	if err != nil || len(releases) < 2 {
-		t.Fatalf("RELEASES has %q: %v", releases, err)
+		t.Fatalf("releases in RELEASES = %q (error %v), want at least 2", releases, err)
 	}
 
 	for _, release := range releases[1:] { // compatibility is promised from 0.2 on
@@ -58,7 +59,7 @@ func TestExamplesOfReleasedManuals(t *testing.T) {
 				}
 			}
 			if applied < 10 {
-				t.Errorf("only %d pages have resources: does the pattern still fit?", applied)
+				t.Errorf("only %d pages have resource examples, want at least 10; check that the pattern still matches", applied)
 			}
 		})
 	}
@@ -101,7 +102,7 @@ func readExamples(t *testing.T, name, page string) string {
 		var err error
 		switch text := complete.Replace(example[1]); {
 		case strings.HasPrefix(text, "# node.yaml\n"), strings.HasPrefix(text, "name: "):
-			// Not "check --config", which also needs the files that the example names.
+			// Validate directly, because "check --config" also needs the files that the example names.
 			var config node.Config
 			config, err = node.ReadConfig(name, strings.NewReader(text))
 			if err == nil {
@@ -113,7 +114,7 @@ func readExamples(t *testing.T, name, page string) string {
 			resources = append(resources, text)
 		}
 		if err != nil {
-			t.Errorf("%s, example %d: %v", name, i+1, err)
+			t.Errorf("%s, example %d is invalid: %v", name, i+1, err)
 		}
 	}
 	return strings.Join(resources, "---\n")
@@ -125,7 +126,7 @@ func appliesExamples(m *harness.MixedMesh, page, text string) {
 	m.T.Helper()
 	docs, err := resource.Parse(page, []byte(text))
 	if err != nil {
-		m.T.Error(err)
+		m.T.Errorf("parse the page's examples: %v", err)
 		return
 	}
 
@@ -143,7 +144,7 @@ func appliesExamples(m *harness.MixedMesh, page, text string) {
 	}
 
 	if _, err := m.Try("apply", "-f", m.Write("examples.yaml", text)); err != nil {
-		m.T.Errorf("%s: %v", page, err)
+		m.T.Errorf("apply the examples of %s: %v", page, err)
 		return
 	}
 

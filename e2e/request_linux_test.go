@@ -12,7 +12,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev"
 )
 
-// asksForAnAccount has ana ask for deploy, and keeps her terminal open until the time is over.
+// asksForAnAccount has ana request temporary access to the SSH account deploy, and checks that her terminal
+// is closed when that access expires.
 func (s *sshStory) asksForAnAccount() {
 	s.t.Helper()
 	s.applies(strings.Replace(s.route(), "accounts: [deploy]}",
@@ -20,20 +21,22 @@ func (s *sshStory) asksForAnAccount() {
 {kind: TemporaryGroup, name: deploy, requesters: [dev/engineering], approvers: [dev/finance], max: 1h}`)
 	link := "Open " + s.In("eu-west").URL(s.Hosts.SignIn, "/.iapmesh/access/deploy")
 	s.fails("ssh "+deploy+" true", link+" to request")
+
 	asking := s.opensTerminal("env NO_COLOR= TERM=xterm iapmesh request deploy --reason 'a release' --for 2s")
 	asking.shows("\x1b[2KWaiting for an approver (")
 	asking.types("\x03", "^C")
-	<-asking.ended // the request stays open
+	<-asking.ended // the request stays open after Ctrl-C
 
 	var term *sshTerminal
 	var ends time.Time
-	for lasts := 2 * time.Second; term == nil; lasts *= 2 { // on a busy machine, the time may be over too soon
+	// On a busy machine the access may expire before ssh connects, so retry with a longer duration.
+	for lasts := 2 * time.Second; term == nil; lasts *= 2 {
 		if lasts > harness.DoneWithin {
-			s.t.Fatal("the approval opens no terminal")
+			s.t.Fatal("ssh never showed a prompt after the request was approved")
 		}
 		ends = s.getsApproved("deploy", lasts)
 		term = s.opensTerminal("ssh " + deploy)
-		harness.Eventually(s.t, harness.DoneWithin, "ssh shows a prompt, or ends", func() error {
+		harness.Eventually(s.t, harness.DoneWithin, "ssh shows a prompt or exits", func() error {
 			select {
 			case <-term.ended:
 				return nil
@@ -45,25 +48,29 @@ func (s *sshStory) asksForAnAccount() {
 			term = nil
 		}
 	}
+
 	select {
 	case <-term.ended:
 	case <-time.After(time.Until(ends) + harness.EndWithin):
-		s.t.Fatal("the terminal outlasts the membership")
+		s.t.Fatal("the terminal is still open after the membership expired, want it closed")
 	}
 	late := time.Since(ends)
 	s.t.Logf("the terminal ended %s after the membership", late)
-	if late < 0 || late > time.Second && os.Getenv("IAPMESH_APPS") != "" { // other tests run beside the short form
-		s.t.Error("this is not on time")
+	// The upper limit applies only to make e2e-apps, because other tests run alongside the short form.
+	if late < 0 || late > time.Second && os.Getenv("IAPMESH_APPS") != "" {
+		s.t.Errorf("the terminal closed %v after the membership expired, want between 0 and 1s", late)
 	}
+
 	if err := harness.Contains(term.shown.String(), "you no longer have access"); err != nil {
-		s.t.Error(err)
+		s.t.Errorf("terminal output after the expiry: %v", err)
 	}
 	term.shows("iapmesh: Your access as deploy ends in ")
 	term.shows(link + " to ask for more time")
 	s.applies(s.route() + recordsContent)
 }
 
-// getsApproved has ana ask on the command line, and bob approve. It returns the end of the membership.
+// getsApproved has ana request a temporary group with the CLI, and bob approve the request. It returns the
+// time at which the membership ends.
 func (s *sshStory) getsApproved(group string, lasts time.Duration) time.Time {
 	s.t.Helper()
 	var request struct {
@@ -74,6 +81,7 @@ func (s *sshStory) getsApproved(group string, lasts time.Duration) time.Time {
 	if err := json.Unmarshal([]byte(asked), &request); err != nil {
 		s.t.Fatal(err)
 	}
+
 	bob := s.Person("bob")
 	bob.SignsInAt(request.URL)
 	page, err := bob.Browser.Get(s.t.Context(), request.URL)
@@ -88,8 +96,9 @@ func (s *sshStory) getsApproved(group string, lasts time.Duration) time.Time {
 		s.t.Fatal(err)
 	}
 	defer page.Body.Close()
+
 	if err := json.NewDecoder(page.Body).Decode(&request); err != nil || time.Until(request.Ends) > lasts {
-		s.t.Fatalf("after the approval: %+v, %v", request, err)
+		s.t.Fatalf("request after the approval = %+v (error %v), want it to end within %v", request, err, lasts)
 	}
 	return request.Ends
 }

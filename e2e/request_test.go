@@ -17,7 +17,7 @@ func (b *checkedBrowser) asksForAccess() {
 	b.does("say why", chromedp.SendKeys("#reason", "<img src=x> the closing of the year"+kb.Enter))
 	b.checks("request-waits", "Your request is waiting for an approver", "1 hour")
 
-	bob := b.beside()
+	bob := b.opensAnotherBrowser()
 	bob.signsInAs("bob", west.URL(b.mesh.Hosts.SignIn, "/"))
 	bob.checks("portal-waiting", "Requests awaiting your review")
 	bob.clicks("ana@example.com requests billing")
@@ -28,14 +28,16 @@ func (b *checkedBrowser) asksForAccess() {
 	b.arrives(south.URL(b.mesh.Hosts.Billing, "/"))
 	b.reads("ana@example.com", "2026-0042")
 	if at := b.location(); at != invoices {
-		b.t.Errorf("ana is at %s, want %s", at, invoices)
+		b.t.Errorf("URL after the approval = %s, want the original %s", at, invoices)
 	}
+
 	b.visits(west.Console + "/access/route/billing")
 	b.checks("route-on-request", "1 can request temporary access", "temporary/billing")
 	b.clicks("Requests")
 	b.checks("requests", "1 user has temporary access", "<img src=x> the closing", "approved by bob@example.com")
 	b.clicks("ana@example.com")
 	b.checks("membership", "Request from ana@example.com for temporary/billing", "<img src=x> the closing")
+
 	b.visits(south.URL(b.mesh.Hosts.SignIn, "/"))
 	b.checks("portal-member", "Billing", "Just-in-time access")
 	b.clicks("You are a member until")

@@ -10,10 +10,11 @@ import (
 	"github.com/iapmesh/iapmesh/internal/feature"
 )
 
-// TestDevRestart stops a mesh and starts it again from its directory: sessions hold, passwords hold, and what
-// was refused stays so. The mesh has no features, like one that an older dev has created, and gets none. In
-// the end dev is killed, and takes its nodes with it.
-func TestDevRestart(t *testing.T) {
+// The test stops a development mesh and starts it again from its directory. Sessions and passwords must
+// stay valid, and blocked users must stay blocked. The mesh has no features enabled, like one that an older
+// iapmesh dev created, and the restart must not enable any. Finally, killing iapmesh dev must also stop its
+// nodes.
+func TestDevRestartKeepsSessionsAndRevocations(t *testing.T) {
 	t.Parallel()
 	m := harness.StartMeshOf(t, harness.Binary(t), "--without-feature", strings.Join(feature.All().Explicit(), ","))
 	ana, bob := m.Person("ana"), m.Person("bob")
@@ -27,26 +28,27 @@ func TestDevRestart(t *testing.T) {
 	m.Stop()
 	started := time.Now()
 	m.Start()
-	t.Logf("stopped and started again: ready in %.1f s; it says: %s", time.Since(started).Seconds(),
-		readyLine(m.Out.String()))
+	t.Logf("the restarted mesh was ready in %.1f s: %s", time.Since(started).Seconds(), readyLine(m.Out.String()))
 
 	if got := m.User("ana").Password; got != ana.Password {
-		t.Errorf("ana's password was %s and is %s", ana.Password, got)
+		t.Errorf("ana's password changed from %s to %s across the restart, want it unchanged", ana.Password, got)
 	}
 	for _, name := range []string{"eu-west", "us-east", "ap-south"} {
 		ana.IsServed(m.In(name))
 		bob.Asks(m.In(name), m.Hosts.Echo, "/hello", http.StatusUnauthorized)
 	}
 	m.Person("mallory").SignsIn(m.In("ap-south"), m.Hosts.Echo)
+
 	if after := m.Run("get", "Route", "billing", "-o", "json"); after != before {
-		t.Errorf("the route billing was %s and is %s", before, after)
+		t.Errorf("the route billing changed from %s to %s across the restart, want it unchanged", before, after)
 	}
 	if used := featuresInUse(m); len(used) > 0 {
-		t.Errorf("the restart has enabled %v", used)
+		t.Errorf("features in use after the restart = %v, want none", used)
 	}
 	m.VerifiesAuditLog()
+
 	if m.BootstrapKey(t) == old {
-		t.Error("the bootstrap key was revoked, and is still what dev hands out")
+		t.Error("iapmesh dev still offers the revoked bootstrap key, want a new one")
 	}
 	harness.JoinFourthNode(t, m)
 

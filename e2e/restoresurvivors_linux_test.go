@@ -12,14 +12,15 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// Release 0.6 quarantines control nodes in a restore. It must finish a restore that has kept them, and the
-// other way round.
-func TestRestoreOnEtcdBesideOlderRelease(t *testing.T) {
+// Release 0.6 quarantines control nodes during a restore, while the current build keeps them. Each version
+// must be able to finish a restore that the other one started.
+func TestRestoreOnEtcdWorksWithOlderControlNodes(t *testing.T) {
 	program, err := exec.LookPath("etcd")
 	if err != nil {
 		harness.Lacks(t, "etcd (Debian's package etcd-server)")
 	}
 	older, newer := harness.Release06(t), harness.Binary(t)
+
 	_, _, store := startEtcd(t, program)
 	m := harness.StartPreparedMesh(t, func(n *harness.MixedNode) {
 		if n.IsControl() {
@@ -45,8 +46,9 @@ func TestRestoreOnEtcdBesideOlderRelease(t *testing.T) {
 	review := restoreBy(upgraded)
 	kept := regexp.MustCompile(`does not quarantine these control nodes: n-\w+, n-\w+, n-\w+\.`)
 	if !kept.MatchString(review) || strings.Contains(review, "ctl-us") {
-		t.Errorf("the review does not show three kept control nodes:\n%s", review)
+		t.Errorf("the restore review does not list three control nodes as exempt from quarantine:\n%s", review)
 	}
+
 	if err := upgraded.Cmd.Process.Kill(); err != nil {
 		t.Fatal(err)
 	}
@@ -58,6 +60,7 @@ func TestRestoreOnEtcdBesideOlderRelease(t *testing.T) {
 		}
 		return nil
 	})
+
 	confirm(review)
 	upgraded.Start(newer)
 	m.IsHealthy()

@@ -28,8 +28,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev/ca"
 )
 
-// TestSAMLInterop signs in and out at apps/saml.mjs, which verifies what the mesh signs and encrypts what it
-// answers.
+// TestSAMLInterop signs in and out with the SAML provider in apps/saml.mjs, which verifies the mesh's
+// signatures and encrypts its own responses.
 func TestSAMLInterop(t *testing.T) {
 	apps := os.Getenv("IAPMESH_APPS")
 	if apps == "" {
@@ -39,6 +39,7 @@ func TestSAMLInterop(t *testing.T) {
 	west := m.In("eu-west")
 	client := filepath.Join(m.Dir, "client.pem")
 	provider := startSAML(m, apps, client, west)
+
 	text, err := os.ReadFile(m.MeshYAML)
 	if err != nil {
 		t.Fatal(err)
@@ -47,6 +48,7 @@ func TestSAMLInterop(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	before, route, _ := strings.Cut(string(text), "name: billing")
 	changed := before + "name: billing" + strings.NewReplacer("[dev]", "[corp]", "dev/", "corp/").Replace(route) + `
 ---
@@ -61,8 +63,9 @@ saml:
 		t.Fatal(err)
 	}
 	if out := m.Run("apply", "-f", m.MeshYAML, "--wait"); strings.Contains(out, "users cannot sign in") {
-		t.Errorf("apply says:\n%s", out)
+		t.Errorf("apply warns that users cannot sign in, want no such warning:\n%s", out)
 	}
+
 	p := m.Person("ana")
 	harness.Eventually(t, harness.DoneWithin, "the mesh has a certificate for SAML", func() error {
 		page, err := p.Tries(west, m.Hosts.SignIn, "/.iapmesh/saml")
@@ -77,28 +80,30 @@ saml:
 	billing := west.URL(m.Hosts.Billing, "/invoices")
 	page := p.Sends(p.Opens(billing))
 	if page.StatusCode != http.StatusOK || page.Request.URL.String() != billing {
-		t.Fatalf("arrived at %s (%d)", page.Request.URL, page.StatusCode)
+		t.Fatalf("sign-in ended at %s with status %d, want %v and 200", page.Request.URL, page.StatusCode, billing)
 	}
 	if a, err := harness.ReadAnswer(page); err != nil || !bytes.Contains(a.Body, []byte("eva@corp.example")) {
-		t.Errorf("the application sees %s, %v", a.Body, err)
+		t.Errorf("application response = %s, error %v; want it to name eva@corp.example", a.Body, err)
 	}
+
 	left := p.Sends(p.Opens(west.URL(m.Hosts.Billing, "/.iapmesh/sign_out")))
 	_, to, _ := strings.Cut(left.Header.Get("Refresh"), "url=")
 	if a, err := harness.ReadAnswer(p.Opens(to)); err != nil || !bytes.Contains(a.Body, []byte("signed out of corp, too")) {
-		t.Errorf("after the sign-out: %s, %v", a.Body, err)
+		t.Errorf("page after the sign-out = %s, error %v; want \"signed out of corp, too\"", a.Body, err)
 	}
 
-	// The next sign-out begins at the provider.
+	// This time, the sign-out starts at the identity provider.
 	p.Sends(p.Opens(billing))
 	p.Asks(west, m.Hosts.Billing, "/hello", http.StatusOK)
 	if page := p.Opens(provider + "/sign_out"); !strings.HasPrefix(page.Request.URL.String(), provider) ||
 		page.StatusCode != http.StatusOK {
 		a, _ := harness.ReadAnswer(page)
-		t.Errorf("arrived at %s (%d): %s", a.URL, a.Status, a.Body)
+		t.Errorf("provider-initiated sign-out ended at %s with status %d, want the provider's page and 200: %s",
+			a.URL, a.Status, a.Body)
 	}
 	p.Asks(west, m.Hosts.Billing, "/hello", http.StatusUnauthorized)
 
-	// A browser has rules of its own for cookies with a form from another site.
+	// Repeat in a real browser, which has its own rules for sending cookies with a cross-site form.
 	path, err := exec.LookPath("chromium-headless-shell")
 	if err != nil {
 		harness.Lacks(t, "chromium-headless-shell")
@@ -113,7 +118,8 @@ saml:
 	b.reads("signed out of corp, too")
 }
 
-// startSAML starts the provider, and returns its address. client is where it will find the mesh's certificate.
+// startSAML starts the SAML identity provider and returns its URL. client is the file from which the
+// provider will read the mesh's certificate.
 func startSAML(m *harness.DevMesh, apps, client string, users harness.Region) string {
 	m.T.Helper()
 	authority, err := ca.Open(filepath.Dir(m.CAFile))
@@ -124,6 +130,7 @@ func startSAML(m *harness.DevMesh, apps, client string, users harness.Region) st
 	if err != nil {
 		m.T.Fatal(err)
 	}
+
 	signingCert, signingKey := writeRSA(m.T, m.Dir)
 	address := netip.MustParseAddrPort(harness.FreeAddress(m.T))
 	config, err := json.Marshal(map[string]any{
@@ -138,6 +145,7 @@ func startSAML(m *harness.DevMesh, apps, client string, users harness.Region) st
 	if err = errors.Join(err, os.WriteFile(file, config, 0o600)); err != nil {
 		m.T.Fatal(err)
 	}
+
 	out := harness.StartProcess(m.T.(*testing.T), m, "node", filepath.Join(apps, "saml.mjs"), file).Stdout.(*harness.Output)
 	c := dev.Client(dev.Config{CA: m.Roots})
 	defer c.CloseIdleConnections()
@@ -151,19 +159,21 @@ func startSAML(m *harness.DevMesh, apps, client string, users harness.Region) st
 	return "https://" + address.String()
 }
 
-// writeRSA writes a key, and a certificate that nobody else signed.
+// writeRSA writes an RSA key and a self-signed certificate.
 func writeRSA(t testing.TB, dir string) (cert, key string) {
 	t.Helper()
 	private, err := rsa.GenerateKey(rand.Reader, 2048)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	template := &x509.Certificate{SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: "corp"},
 		NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(time.Hour)}
 	der, err := x509.CreateCertificate(rand.Reader, template, template, private.Public(), private)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	cert, key = filepath.Join(dir, "signing.pem"), filepath.Join(dir, "signing-key.pem")
 	err = errors.Join(
 		os.WriteFile(cert, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}), 0o600),

@@ -17,17 +17,19 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev/mesh"
 )
 
-// TestSessionLifecycleInBrowser is one sign-in, three applications in three regions, each in a tab of its own, and
-// more hours than a token lives. Nobody asks her to sign in again until she signs out.
+// TestSessionLifecycleInBrowser signs in once and uses three applications in three regions, each in its own
+// tab, for longer than a token's lifetime. The user must not have to sign in again until she signs out.
 func TestSessionLifecycleInBrowser(t *testing.T) {
 	path, err := exec.LookPath("chromium-headless-shell")
 	if err != nil {
 		harness.Lacks(t, "chromium-headless-shell")
 	}
+
 	d := startWorkday(t)
-	d.employs("eve", "staff")
+	d.createsUser("eve", "staff")
 	b := openBrowser(t, d.DevMesh, path)
 	west, east, south := d.In("eu-west"), d.In("us-east"), d.In("ap-south")
+
 	b.visits(west.URL(d.hosts[0], "/page"))
 	b.isAt(d.provider.issuer)
 	b.does("sign in", chromedp.SendKeys(`input[name="username"]`, "eve@example.com"),
@@ -37,7 +39,8 @@ func TestSessionLifecycleInBrowser(t *testing.T) {
 	stream.visits(east.URL(d.hosts[1], "/page"))
 	form.visits(south.URL(d.hosts[2], "/page"))
 
-	// A form that she fills in for hours, and beside it what stays open.
+	// She fills in a form for hours, while a WebSocket, an event stream and a download stay open in another
+	// tab.
 	form.script(`document.body.innerHTML = '<form method="post" action="/save"><textarea name="text"></textarea><button>Save</button></form>'`)
 	form.does("write", chromedp.SendKeys("textarea", "the first half"))
 	stream.script(`(async () => {
@@ -49,7 +52,8 @@ func TestSessionLifecycleInBrowser(t *testing.T) {
 		window.received = (await download.read()).value.length;
 		return "open";
 	})()`)
-	goesOn := func() {
+
+	checkStreamsOpen := func() {
 		t.Helper()
 		if got := stream.script(`new Promise((got, failed) => {
 			socket.onmessage = m => got(m.data);
@@ -57,37 +61,40 @@ func TestSessionLifecycleInBrowser(t *testing.T) {
 			if (socket.readyState > 1) failed("was closed");
 			socket.send("still here");
 		})`); got != "still here" {
-			t.Errorf("the WebSocket answers %q", got)
+			t.Errorf("WebSocket echo = %q, want \"still here\"", got)
 		}
 		if got := stream.script(`events.read().then(e => String(e.done))`); got != "false" {
-			t.Errorf("the events have ended: %s", got)
+			t.Errorf("event stream done = %s, want false", got)
 		}
 	}
-	// What is open gets a new token in the second half of the old one's life. In steps of 20 minutes it had one
-	// chance for that, and nodes look only once a second.
+	// Open streams renew their token in the second half of its lifetime, and nodes check only once a second.
+	// Steps of 10 minutes give them more than one chance; steps of 20 minutes would give only one.
 	for range 14 {
 		before := len(d.provider.answers("eve"))
 		d.passes(10 * time.Minute)
 		b.visits(west.URL(d.hosts[0], "/page"))
 		b.isAt(west.URL(d.hosts[0], "/page"))
-		goesOn()
+		checkStreamsOpen()
 		if asked := len(d.provider.answers("eve")) - before; asked > 1 {
-			t.Errorf("the provider was asked %d times in 10 minutes", asked)
+			t.Errorf("the provider was asked %d times in 10 minutes, want at most once", asked)
 		}
 	}
+
 	if got := stream.script(`(async () => {
 		for (let piece; !(piece = await download.read()).done;) received += piece.value.length;
 		return String(received);
 	})()`); got != "60000000" {
-		t.Errorf("the download ends after %s bytes", got)
+		t.Errorf("downloaded %s bytes, want 60000000", got)
 	}
+
 	form.does("go on, and send the form", chromedp.SendKeys("textarea", " and the second"), chromedp.Click("button"))
 	form.arrives(south.URL(d.hosts[2], "/save"))
 	form.reads(`"method": "POST"`, fmt.Sprintf(`"body_bytes": %d`, len("text=the+first+half+and+the+second")),
 		"eve@example.com")
+
 	answers := d.provider.answers("eve")
 	if slices.ContainsFunc(answers, func(a string) bool { return a != "yes" }) || len(answers) < 3 || len(answers) > 5 {
-		t.Errorf("in %s the provider answered %q", d.time, answers)
+		t.Errorf("the provider's answers over %s = %q, want 3 to 5, all \"yes\"", d.time, answers)
 	}
 
 	// She signs out in one tab.
@@ -103,29 +110,33 @@ func TestSessionLifecycleInBrowser(t *testing.T) {
 		}
 		return nil
 	})
+
 	for tab, page := range map[*browser]string{stream: east.URL(d.hosts[1], "/page"), form: south.URL(d.hosts[2], "/page")} {
 		if status := tab.script(`fetch("/hello").then(r => String(r.status))`); status != "401" {
-			t.Errorf("after the sign-out a tab is answered %s", status)
+			t.Errorf("status of a request from another tab after the sign-out = %s, want 401", status)
 		}
 		tab.visits(page)
 		tab.isAt(d.provider.issuer)
 	}
 }
 
-// TestSessionLifecycleAtIdP is about what an identity provider can say about a sign-in, and what if it says nothing.
+// TestSessionLifecycleAtIdP checks how sessions react to each answer that an identity provider can give
+// about a sign-in, and to a provider that does not answer.
 func TestSessionLifecycleAtIdP(t *testing.T) {
 	d := startWorkday(t)
 	var all []harness.Region
 	for _, r := range d.Regions {
 		all = append(all, d.In(r.Name))
 	}
-	stays, leaves := d.employs("stays", "staff"), d.employs("leaves", "staff")
-	moves, unlucky := d.employs("moves", "finance"), d.employs("unlucky", "staff")
+
+	stays, leaves := d.createsUser("stays", "staff"), d.createsUser("leaves", "staff")
+	moves, unlucky := d.createsUser("moves", "finance"), d.createsUser("unlucky", "staff")
 	everybody := []*harness.Person{stays, moves, unlucky}
 	for i, p := range []*harness.Person{stays, leaves, moves, unlucky} {
 		p.SignsIn(all[i%3], d.Hosts.Echo)
 	}
 	moves.SignsIn(all[0], d.Hosts.Billing)
+
 	served := func(who ...*harness.Person) {
 		t.Helper()
 		for _, p := range who {
@@ -144,10 +155,11 @@ func TestSessionLifecycleAtIdP(t *testing.T) {
 	d.setClientSecret("a mistake")
 	before := len(d.provider.answers("stays"))
 	d.passes(40 * time.Minute)
-	d.isAsked("status warns that the provider refuses the secret", func() error {
+	d.awaitProviderCheck("status warns that the provider refuses the secret", func() error {
 		served(everybody...)
 		return d.warns(true)
 	})
+
 	d.setClientSecret(clientSecret)
 	says := func(answer string) func() error {
 		return func() error {
@@ -158,58 +170,63 @@ func TestSessionLifecycleAtIdP(t *testing.T) {
 			return nil
 		}
 	}
-	d.isAsked("the provider says yes when the secret is right again", says("yes"))
+	d.awaitProviderCheck("the provider says yes when the secret is right again", says("yes"))
 
-	// It is down for two hours.
+	// The provider is down for two hours.
 	d.provider.change(func() { d.provider.switches.Down = true })
 	for range 12 {
 		d.passes(10 * time.Minute)
 		served(everybody...)
 	}
-	d.isAsked("status warns that the provider does not answer", func() error {
+	d.awaitProviderCheck("status warns that the provider does not answer", func() error {
 		served(everybody...)
 		return d.warns(true)
 	})
+
 	before = len(d.provider.answers("stays"))
 	d.provider.change(func() { d.provider.switches.Down = false })
-	d.isAsked("the provider says yes after two hours", says("yes"))
+	d.awaitProviderCheck("the provider says yes after two hours", says("yes"))
 
 	d.measuresRenewals()
 	d.killsTheLeader()
-	d.keptSecret()
+	d.logsNoRefreshToken()
 }
 
-// endsSessions: who signs out at the provider is signed out everywhere at once, in that browser alone.
+// endsSessions checks that signing out at the identity provider ends that browser's session in every region
+// at once, and leaves the user's other browser signed in.
 func (d *workday) endsSessions(all []harness.Region) {
 	d.T.Helper()
-	goes := d.employs("goes", "staff")
-	again := d.PersonOf(goes.User)
-	goes.SignsIn(all[0], d.Hosts.Echo)
-	again.SignsIn(all[0], d.Hosts.Echo)
+	signsOut := d.createsUser("goes", "staff")
+	otherBrowser := d.PersonOf(signsOut.User)
+	signsOut.SignsIn(all[0], d.Hosts.Echo)
+	otherBrowser.SignsIn(all[0], d.Hosts.Echo)
 	var open []*harness.Stream
 	for _, r := range all {
-		open = append(open, goes.OpensWebSocket(r))
+		open = append(open, signsOut.OpensWebSocket(r))
 	}
+
 	began := time.Now()
-	d.signsOutThere(goes)
+	d.signsOutAtProvider(signsOut)
 	answered := time.Since(began)
 	for _, s := range open {
 		select {
 		case <-s.Ended:
 		case <-time.After(cutWithin):
-			d.T.Errorf("%s is open after the sign-out at the provider", s.Name)
+			d.T.Errorf("%s is still open after the sign-out at the provider, want it closed", s.Name)
 		}
 	}
 	d.T.Logf("a sign-out at the provider took %s; all regions had ended the session after %s",
 		answered.Round(time.Millisecond), time.Since(began).Round(time.Millisecond))
+
 	for _, r := range all {
-		goes.Asks(r, d.Hosts.Echo, "/hello", http.StatusUnauthorized)
-		again.IsServed(r)
+		signsOut.Asks(r, d.Hosts.Echo, "/hello", http.StatusUnauthorized)
+		otherBrowser.IsServed(r)
 	}
 }
 
-// disablesAndMoves: whose account is disabled is refused everywhere an hour later, with what they have open;
-// whoever left a group is out of it at the next check. Nobody else notices.
+// disablesAndMoves checks that a user whose account is disabled is refused everywhere within an hour,
+// including on open streams, and that a user who leaves a group loses its access at the next check. Other
+// users must not be affected.
 func (d *workday) disablesAndMoves(all []harness.Region, stays, leaves, moves *harness.Person) {
 	d.T.Helper()
 	var kept, cut []*harness.Stream
@@ -217,33 +234,37 @@ func (d *workday) disablesAndMoves(all []harness.Region, stays, leaves, moves *h
 		kept = append(kept, stays.OpensWebSocket(r), stays.OpensEvents(r), stays.Uploads(r))
 		cut = append(cut, leaves.OpensWebSocket(r), leaves.OpensEvents(r), leaves.Uploads(r))
 	}
+
 	d.provider.change(func() {
 		d.provider.switches.Users["leaves"] = account{Disabled: true}
 		d.provider.switches.Users["moves"] = account{Groups: []string{"staff"}}
 	})
+
 	d.passes(35 * time.Minute)
-	d.isAsked("who left finance is refused at billing", func() error {
+	d.awaitProviderCheck("who left finance is refused at billing", func() error {
 		a, err := moves.Tries(all[0], d.Hosts.Billing, "/")
 		if err == nil && a.Status != http.StatusForbidden {
 			err = fmt.Errorf("status %d", a.Status)
 		}
 		return err
 	})
-	d.isAsked("what is open is renewed in each region", func() error {
+	d.awaitProviderCheck("what is open is renewed in each region", func() error {
 		// One refusal ends provisional tokens everywhere, so the other regions may have nothing left to renew.
 		if ok, over := d.renewals("ok"), d.renewals("over"); ok < len(all)+1 || over == 0 {
 			return fmt.Errorf("%d were, %d were refused", ok, over)
 		}
 		return nil
 	})
-	d.passes(27 * time.Minute) // an hour, and two minutes for clocks that differ
+
+	d.passes(27 * time.Minute) // one hour in total, plus two minutes for clock skew
 	for _, s := range cut {
 		select {
 		case <-s.Ended:
 		case <-time.After(cutWithin):
-			d.T.Errorf("%s of a disabled account is still open", s.Name)
+			d.T.Errorf("%s of the disabled account is still open, want it closed", s.Name)
 		}
 	}
+
 	for _, r := range all {
 		for _, host := range d.hosts {
 			leaves.Asks(r, host, "/hello", http.StatusUnauthorized)
@@ -254,20 +275,21 @@ func (d *workday) disablesAndMoves(all []harness.Region, stays, leaves, moves *h
 	for _, s := range kept {
 		s.IsOpen(d.T.(*testing.T))
 	}
+
 	if answers := d.provider.answers("stays"); len(answers) == 0 || len(answers) > 2 {
-		d.T.Errorf("the provider was asked about one user in three regions, and answered %q", answers)
+		d.T.Errorf("the provider's answers about one user who is active in three regions = %q, want one or two", answers)
 	}
 }
 
-// losesAnAnswer drops the response that carries a rotated refresh token. The user is served until the provider
-// refuses the used token. A disabled account gets the same refusal, so the unchecked session ends at once. The
-// next page load signs the user in again, without a form.
+// losesAnAnswer drops the provider's response that carries a rotated refresh token. The user is served
+// until the provider refuses the already used token. A disabled account gets the same refusal, so the
+// unchecked session ends at once. The next page load signs the user in again, without a form.
 func (d *workday) losesAnAnswer(all []harness.Region, unlucky *harness.Person) {
 	d.T.Helper()
 	before := len(d.provider.answers("unlucky"))
 	d.provider.change(func() { d.provider.switches.Loses = "unlucky" })
 	d.passes(40 * time.Minute)
-	d.isAsked("an answer is lost", func() error {
+	d.awaitProviderCheck("an answer is lost", func() error {
 		unlucky.IsServed(all[0])
 		if !slices.Contains(d.provider.answers("unlucky")[before:], "lost") {
 			return fmt.Errorf("none of %q", d.provider.answers("unlucky")[before:])
@@ -277,9 +299,9 @@ func (d *workday) losesAnAnswer(all []harness.Region, unlucky *harness.Person) {
 	unlucky.IsServed(all[0])
 
 	d.provider.change(func() { d.provider.switches.Loses = "" })
-	d.isAsked("the session ends", func() error {
+	d.awaitProviderCheck("the session ends", func() error {
 		a, err := unlucky.Tries(all[0], d.Hosts.Echo, "/hello")
-		if err == nil && a.Status != http.StatusUnauthorized { // a request that is cut short gets 403
+		if err == nil && a.Status != http.StatusUnauthorized { // A request that is interrupted by the session's end gets 403, so keep retrying.
 			err = fmt.Errorf("status %d", a.Status)
 		}
 		return err
@@ -294,7 +316,7 @@ func (d *workday) losesAnAnswer(all []harness.Region, unlucky *harness.Person) {
 
 	page, err := unlucky.Browser.Get(d.T.Context(), all[0].URL(d.Hosts.Echo, "/page"))
 	if err != nil || page.StatusCode != http.StatusOK || page.Request.URL.Path != "/page" {
-		d.T.Fatalf("the next page is %v, %v", page, err)
+		d.T.Fatalf("next page load = %v, error %v; want /page with status 200", page, err)
 	}
 	d.passes(20 * time.Minute) // longer than the old token can last
 	unlucky.IsServed(all[0])
@@ -305,7 +327,7 @@ func (d *workday) signInCrowd(prefix string) []*harness.Person {
 	d.T.Helper()
 	users := make([]*harness.Person, 100)
 	for i := range users {
-		users[i] = d.employs(fmt.Sprintf("%s-%d", prefix, i), "staff")
+		users[i] = d.createsUser(fmt.Sprintf("%s-%d", prefix, i), "staff")
 		users[i].SignsIn(d.In(d.Regions[0].Name), d.Hosts.Echo)
 	}
 	return users
@@ -351,7 +373,7 @@ func (d *workday) renewSessions(users []*harness.Person, in harness.Region, want
 	d.sendRequests(users, in)
 
 	unchecked, sentAt := slices.Clone(users), d.time
-	d.isAsked("the provider is asked", func() error {
+	d.awaitProviderCheck("the provider is asked", func() error {
 		unchecked = slices.DeleteFunc(unchecked, func(p *harness.Person) bool {
 			return len(d.provider.answers(p.Subject)) > 0
 		})
@@ -380,7 +402,7 @@ func (d *workday) measuresRenewals() {
 		return (harness.ProcessCPU(d.T, leader.PID) - atLeader) / n, (harness.ProcessCPU(d.T, proxy.PID) - atProxy) / n
 	}
 
-	d.sendRequests(users, proxy) // opens the connections
+	d.sendRequests(users, proxy) // warm up the connections
 	d.passes(40 * time.Minute)
 	atLeader, atProxy := cpuPerUser(func() { d.renewSessions(users, proxy, len(users)) })
 	leaderBase, proxyBase := cpuPerUser(func() { d.sendRequests(users, proxy) })
@@ -388,7 +410,8 @@ func (d *workday) measuresRenewals() {
 		atLeader-leaderBase, atProxy-proxyBase)
 }
 
-// killsTheLeader during a hundred renewals. Only the users whose checks were running have to sign in again.
+// killsTheLeader kills the leader during a hundred renewals. Only the users whose checks were in progress
+// have to sign in again.
 func (d *workday) killsTheLeader() {
 	d.T.Helper()
 	users := d.signInCrowd("user")
@@ -398,28 +421,35 @@ func (d *workday) killsTheLeader() {
 	leader, proxy, other := d.leaderAndFollowers()
 	d.Regions = slices.DeleteFunc(d.Regions, func(r mesh.Region) bool { return r.Name == leader.Name })
 	d.renewSessions(users, proxy, 20)
+
 	if err := syscall.Kill(leader.PID, syscall.SIGKILL); err != nil {
 		d.T.Fatal(err)
 	}
 	d.provider.change(func() { d.provider.switches.Takes = 0 })
-	harness.Eventually(d.T, leadWithin, "another leads", func() error {
+	harness.Eventually(d.T, leadWithin, "another node has become the leader", func() error {
 		_, err := d.Try("get", "sessions")
 		return err
 	})
+
 	if refused := d.sendRequests(users, other); len(refused) > 0 {
-		d.T.Errorf("%d users are refused before their tokens are over", len(refused))
+		d.T.Errorf("%d users are refused before their tokens have expired, want none", len(refused))
 	}
-	lasts(11 * time.Second)    // a new leader asks no provider for ten: the former one may still do so
-	d.passes(25 * time.Minute) // the tokens that were not renewed are over
+
+	lasts(11 * time.Second)    // a new leader calls no provider for ten seconds, because the former leader may still be doing so
+	d.passes(25 * time.Minute) // the tokens that were not renewed expire
 	refused := d.sendRequests(users, other)
 	d.T.Logf("the leader was killed during %d renewals: %d users have to sign in again", len(users), len(refused))
-	if len(refused) == len(users) { // the leader begins with 32 calls, and adds more only after an answer
-		d.T.Error("want only the users whose checks were running")
+	// The leader starts with 32 concurrent calls and adds more only after a response, so some users were never
+	// checked.
+	if len(refused) == len(users) {
+		d.T.Errorf("all %v users have to sign in again, want only those whose checks were in progress", len(refused))
 	}
+
 	for _, p := range refused {
 		page, err := p.Browser.Get(d.T.Context(), other.URL(d.Hosts.Echo, "/page"))
 		if err != nil || page.StatusCode != http.StatusOK || page.Request.URL.Path != "/page" {
-			d.T.Errorf("%s is not signed in by the next page, as the provider knows them: %v, %v", p.Username, page, err)
+			d.T.Errorf("next page load of %s = %v, error %v; want /page with status 200, because the provider still knows the user",
+				p.Username, page, err)
 		}
 	}
 }

@@ -8,7 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// showsHostCertificate gives sshd one for some names, from the CA in host_ca.
+// showsHostCertificate gives sshd a host certificate for the given names, signed by the CA in host_ca.
 func (s *sshStory) showsHostCertificate(names string) {
 	s.t.Helper()
 	s.does("ssh-keygen -q -s host_ca -h -I build -n " + names + " host.pub; echo HostCertificate $PWD/host-cert.pub >>sshd_config")
@@ -21,19 +21,22 @@ func (s *sshStory) showsHostCertificate(names string) {
 	})
 }
 
-// usesAFleet applies the routes of the guide. All names lead to the one sshd, which can prove only web-1.
+// usesAFleet applies the guide's routes for many servers. All names resolve to the same sshd, whose host
+// certificate covers only web-1.
 func (s *sshStory) usesAFleet() {
 	s.t.Helper()
 	subject := s.User("ana").Subject
 	ca := s.does(`ssh-keygen -q -t ed25519 -N '' -f host_ca; cat host_ca.pub
 		for name in ana bob ` + subject + `; do echo "$name:*:4242:4242::$PWD/home:/bin/sh" >>passwd; done`)
 	s.showsHostCertificate("web-1.lab.localhost")
+
 	applies := func(route, key string) {
 		route = regexp.MustCompile(`ssh-ed25519 [^"]+`).ReplaceAllLiteralString(route, key)
 		s.applies(strings.NewReplacer("okta/eng", "dev/engineering", "okta", "dev", "eu-west", "us-east",
 			"ssh.example.com", "ssh.localhost", "lab.internal:22", "lab.localhost:"+s.port,
 			"10.0.0.11:22", "127.0.0.1:"+s.port, "10.0.0.12:22", "127.0.0.2:"+s.port).Replace(route))
 	}
+
 	applies(s.guide("Many servers in one route", 0), s.hostKey)
 	s.does("iapmesh ssh-config '*.ssh.localhost:" + s.port + "' >>config")
 	const web = "@web-1.ssh.localhost 'echo $USER'"

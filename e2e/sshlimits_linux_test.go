@@ -21,14 +21,15 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// TestSSHInteropUnderAMemoryCap has ana stall four connections in both directions. Their windows are 960
-// MiB, and the kernel lets the node grow by 600.
+// TestSSHInteropUnderAMemoryCap has ana stall four connections in both directions. Their SSH windows add up
+// to 960 MiB, while the kernel lets the node grow by only 600 MiB.
 func TestSSHInteropUnderAMemoryCap(t *testing.T) {
 	if os.Getenv("IAPMESH_APPS") == "" {
 		t.Skip("make e2e-apps runs this test")
 	}
 	const connections, forwardings, room = 4, 60, 600 << 20
-	t.Setenv("GOGC", "") // the nodes inherit it
+	t.Setenv("GOGC", "") // the nodes inherit this variable
+
 	s := startSSHStory(t, "")
 	s.applies(strings.Replace(s.route(), "root]}", "root], forward: true}", 1))
 	node, bob := s.In("us-east"), s.Person("bob")
@@ -41,6 +42,7 @@ func TestSSHInteropUnderAMemoryCap(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer target.Close()
+
 	var ends []net.Conn
 	keep := func(c net.Conn, err error) {
 		if err != nil {
@@ -49,6 +51,7 @@ func TestSSHInteropUnderAMemoryCap(t *testing.T) {
 		t.Cleanup(func() { c.Close() })
 		ends = append(ends, c)
 	}
+
 	var terminals []*sshTerminal
 	for range connections {
 		here := "127.0.0.1:" + harness.FreePort(t)
@@ -60,12 +63,13 @@ func TestSSHInteropUnderAMemoryCap(t *testing.T) {
 			keep(target.Accept())
 		}
 	}
+
 	data := make([]byte, 16<<20)
 	for _, c := range ends {
-		go func() { _, _ = c.Write(data) }() // nobody reads
+		go func() { _, _ = c.Write(data) }() // the other end never reads
 	}
 
-	harness.Eventually(t, 3*time.Minute, "a stalled connection ends, and says why", func() error {
+	harness.Eventually(t, 3*time.Minute, "a stalled connection is closed with an explanation", func() error {
 		bob.IsServed(node)
 		shown := ""
 		for _, term := range terminals {
@@ -90,7 +94,8 @@ func smallBuffers(_, _ string, c syscall.RawConn) error {
 	return errors.Join(controlErr, err)
 }
 
-// capMemory has the kernel let a process grow by so many bytes. The result checks that it has kept to that.
+// capMemory sets a kernel limit that lets a process grow by at most room bytes. The returned function
+// checks that the process stayed within that limit.
 func capMemory(t *testing.T, pid int, room uint64) (check func()) {
 	t.Helper()
 	before, most := peakMemory(t, pid), uint64(harness.ProcessStatus(t, pid, "VmData"))<<10+room
@@ -101,19 +106,20 @@ func capMemory(t *testing.T, pid int, room uint64) (check func()) {
 		after := peakMemory(t, pid)
 		t.Logf("the node grew from %d to %d MiB", before>>20, after>>20)
 		if uint64(after-before) > room {
-			t.Error("this is more than the cap")
+			t.Errorf("peak memory grew from %v to %v bytes, want at most %v more", before, after, room)
 		}
 	}
 }
 
-// TestStalledWatchesUnderAMemoryCap has ana open endless responses of a cluster, and read none, until she is
-// refused. Their HTTP/2 windows are 4 GiB, and the kernel lets the node grow by 1.5.
+// TestStalledWatchesUnderAMemoryCap has ana open endless Kubernetes watches without reading them, until she
+// is refused. Their HTTP/2 windows add up to 4 GiB, while the kernel lets the node grow by only 1.5 GiB.
 func TestStalledWatchesUnderAMemoryCap(t *testing.T) {
 	if os.Getenv("IAPMESH_APPS") == "" {
 		t.Skip("make e2e-apps runs this test")
 	}
 	const room = 1536 << 20
 	t.Setenv("GOGC", "")
+
 	data := make([]byte, 32<<10)
 	cluster := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		for err := error(nil); err == nil && r.URL.Query().Has("watch"); {
@@ -124,17 +130,20 @@ func TestStalledWatchesUnderAMemoryCap(t *testing.T) {
 	cluster.Config.Protocols.SetUnencryptedHTTP2(true)
 	cluster.Start()
 	t.Cleanup(cluster.Close)
+
 	m, file := harness.StartMesh(t), filepath.Join(t.TempDir(), "route.yaml")
 	node, host, ana, bob := m.In("us-east"), m.Hosts.Billing, m.Person("ana"), m.Person("bob")
 	bob.SignsIn(node, m.Hosts.Echo)
-	ana.SignsIn(node, host) // before a cluster takes its place
+	ana.SignsIn(node, host) // sign in before the route becomes a Kubernetes route
 	token, _ := ana.Browser.Cookie(node.URL(host, "/"), "__Host-iapmesh_session")
+
 	route := fmt.Sprintf(`{kind: Route, name: billing, hosts: [%s], kubernetes: {}, identity_providers: [dev],
   allow: [{groups: [dev/engineering]}], upstreams: [{url: "h2c://%s"}]}`, host, cluster.Listener.Addr())
 	if err := os.WriteFile(file, []byte(route), 0o600); err != nil {
 		t.Fatal(err)
 	}
 	m.Run("apply", "-f", file, "--wait")
+
 	client := http.Client{Transport: &http.Transport{
 		DialContext: func(ctx context.Context, network, _ string) (net.Conn, error) {
 			return new(net.Dialer).DialContext(ctx, network, node.Proxy)
@@ -149,15 +158,16 @@ func TestStalledWatchesUnderAMemoryCap(t *testing.T) {
 		r.Header.Set("Authorization", "Bearer "+token.Value)
 		res, err := client.Do(r)
 		if err != nil {
-			t.Fatalf("after %d watches: %v", open, err)
+			t.Fatalf("open another watch after %d: %v", open, err)
 		}
 		defer res.Body.Close()
 		if res.StatusCode == http.StatusOK {
 			continue
 		}
-		body, _ := io.ReadAll(res.Body) // has shows what has come
+		body, _ := io.ReadAll(res.Body) // a partial body is enough for the check below
 		if err := harness.Contains(string(body), "too many open connections"); err != nil || open < 500 {
-			t.Fatalf("after %d watches: %s, %v", open, res.Status, err)
+			t.Fatalf("refused after %d watches with %s (%v); want \"too many open connections\" after at least 500",
+				open, res.Status, err)
 		}
 		t.Logf("ana is refused after %d watches", open)
 		break

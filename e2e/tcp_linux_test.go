@@ -23,20 +23,21 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev"
 )
 
-// tcpStory is a user who reaches Debian's PostgreSQL and OpenSSH through the mesh, and the mesh through an HTTPS
-// proxy. Both servers run as the user postgres.
+// tcpStory is a user who reaches Debian's PostgreSQL and OpenSSH through the mesh, and reaches the mesh
+// through an HTTPS proxy. Both servers run as the user postgres.
 type tcpStory struct {
 	*workday
-	t    *testing.T
-	dir  string // of the servers
-	env  []string
-	as   *syscall.Credential
-	db   string // ports
-	ssh  string
-	here string // where the user's programs find the database
+	t         *testing.T
+	dir       string // the servers' working directory
+	env       []string
+	as        *syscall.Credential
+	db        string // ports of the database and, below, of sshd
+	ssh       string
+	localPort string // local port on which the user's programs reach the database
 }
 
-// TestTCPInterop leaves out what the tests of packages prove: who may connect, and what ends a connection.
+// TestTCPInterop runs real clients and servers over TCP routes. Who may connect, and what closes a
+// connection, is covered by the packages' own tests.
 func TestTCPInterop(t *testing.T) {
 	if os.Getenv("IAPMESH_APPS") == "" {
 		t.Skip("make e2e-apps runs this test")
@@ -44,6 +45,7 @@ func TestTCPInterop(t *testing.T) {
 	if os.Getuid() != 0 {
 		harness.Lacks(t, "root")
 	}
+
 	clock := newClock(t)
 	t.Setenv("CLOCK_SKEW", clock.file)
 	t.Setenv(harness.BinaryVariable, buildSkewable(t))
@@ -53,16 +55,17 @@ func TestTCPInterop(t *testing.T) {
 
 	forward := s.forwards()
 	if out := s.asUser("psql", append(s.database(), "-Atc", "select 6 * 7")...); out != "42\n" {
-		t.Errorf("the database answers %q", out)
+		t.Errorf("result of select 6 * 7 = %q, want \"42\\n\"", out)
 	}
 	s.dumps(forward)
 	s.copiesFiles()
 
-	// Tokens last an hour. Nobody sends anything meanwhile.
+	// Tokens last an hour. Both connections stay idle while that time passes.
 	shell, database := s.opens("ssh", append(s.sshOptions("-p"), "postgres@ssh.localhost", "cat")...), s.opens("psql",
 		append(s.database(), "-At")...)
 	shell.says("first", "first")
 	database.says("select 1 + 1;", "2")
+
 	for range 3 {
 		before := s.renewals("ok")
 		s.passes(35 * time.Minute)
@@ -73,17 +76,18 @@ func TestTCPInterop(t *testing.T) {
 			return nil
 		})
 	}
+
 	shell.says("nearly two hours later", "nearly two hours later")
 	database.says("select 2 + 2;", "4")
 
 	s.asUser(harness.Binary(t), "login", "--sign-out")
 	if why := shell.ends(); !strings.Contains(why, "your session has ended") {
-		t.Errorf("ssh ends with %q", why)
+		t.Errorf("ssh's stderr after the sign-out = %q, want \"your session has ended\"", why)
 	}
 	database.ends()
 }
 
-// startServers starts the database, sshd and the proxy, and makes the routes.
+// startServers starts the database, sshd and the HTTPS proxy, and creates the routes.
 func (s *tcpStory) startServers() {
 	s.t.Helper()
 	owner, err := accounts.Lookup("postgres")
@@ -99,13 +103,15 @@ func (s *tcpStory) startServers() {
 			harness.Lacks(s.t, path)
 		}
 	}
+
 	uid, uidErr := strconv.Atoi(owner.Uid)
 	gid, gidErr := strconv.Atoi(owner.Gid)
 	if s.dir, err = os.MkdirTemp("", "iapmesh-tcp-"); err != nil || uidErr != nil || gidErr != nil {
-		s.t.Fatal(err, uidErr, gidErr)
+		s.t.Fatalf("set-up failed: temporary directory error %v, UID error %v, GID error %v", err, uidErr, gidErr)
 	}
 	s.t.Cleanup(func() { os.RemoveAll(s.dir) })
 	s.as = &syscall.Credential{Uid: uint32(uid), Gid: uint32(gid)}
+
 	s.db, s.ssh = harness.FreePort(s.t), harness.FreePort(s.t)
 	proxy := harness.FreePort(s.t)
 	hosts, err := os.ReadFile("/etc/hosts")
@@ -118,6 +124,7 @@ func (s *tcpStory) startServers() {
 	}
 	public, err := os.ReadFile(filepath.Join(s.dir, "host.pub"))
 	s.write("known", "[ssh.localhost]:"+s.ssh+" "+string(public), err)
+
 	err = filepath.Walk(s.dir, func(path string, _ os.FileInfo, err error) error {
 		return errors.Join(err, os.Chown(path, uid, gid))
 	})
@@ -134,7 +141,7 @@ func (s *tcpStory) startServers() {
 	s.serve(s.as, filepath.Join(found[0], "postgres"), "-D", data, "-k", s.dir, "-p", s.db, "-c",
 		"listen_addresses=127.0.0.1", "-c", "fsync=off")
 	s.serve(s.as, "/usr/sbin/sshd", "-D", "-e", "-f", filepath.Join(s.dir, "sshd.conf"))
-	// The proxy must find the names, which are in no DNS.
+	// The HTTPS proxy needs its own /etc/hosts to resolve the names, which are not in DNS.
 	s.serve(nil, "unshare", "--mount", "sh", "-c", `mount --bind "$1/hosts" /etc/hosts && exec tinyproxy -d -c "$1/proxy.conf"`,
 		"sh", s.dir)
 	s.env = append(harness.WithProxy(s.DevMesh.Env, "http://127.0.0.1:"+proxy), "SSL_CERT_FILE="+s.CAFile)
@@ -169,13 +176,13 @@ func (s *tcpStory) serve(as *syscall.Credential, name string, args ...string) *e
 	s.t.Cleanup(func() {
 		_ = cmd.Process.Signal(syscall.SIGINT)
 		if err := cmd.Wait(); s.t.Failed() {
-			s.t.Logf("%s ended with %v, after\n%s", name, err, harness.Tail(out.String(), 30))
+			s.t.Logf("%s exited with %v; last output:\n%s", name, err, harness.Tail(out.String(), 30))
 		}
 	})
 	return cmd
 }
 
-// asUser runs a program of the user, and returns what it prints.
+// asUser runs a program in the user's environment and returns its standard output.
 func (s *tcpStory) asUser(name string, args ...string) string {
 	s.t.Helper()
 	cmd := exec.CommandContext(s.t.Context(), name, args...)
@@ -188,13 +195,15 @@ func (s *tcpStory) asUser(name string, args ...string) string {
 	return string(out)
 }
 
-// signsInCommandLine runs iapmesh login in an environment, and confirms in the person's browser.
+// signsInCommandLine runs iapmesh login with the given environment, and confirms the sign-in in the
+// person's browser.
 func signsInCommandLine(p *harness.Person, here harness.Region, host string, env []string) {
 	p.T.Helper()
 	harness.Eventually(p.T, harness.DoneWithin, "the certificate names the new hosts", func() error {
 		_, err := p.Tries(here, host, "/")
 		return err
 	})
+
 	cmd := exec.Command(harness.Binary(p.T), "login", strings.TrimPrefix(here.URL(host, ""), "https://"), "--no-browser")
 	cmd.Env, cmd.Dir = env, p.Mesh.Dir
 	code, err := cmd.StdinPipe()
@@ -202,28 +211,32 @@ func signsInCommandLine(p *harness.Person, here harness.Region, host string, env
 	if err = errors.Join(err, shownErr, cmd.Start()); err != nil {
 		p.T.Fatal(err)
 	}
+
 	address, lines := "", bufio.NewScanner(shown)
 	for address == "" && lines.Scan() {
 		if line := strings.TrimSpace(lines.Text()); strings.HasPrefix(line, "https://") {
 			address = line
 		}
 	}
+
 	page, err := p.Browser.SignIn(p.T.Context(), address, p.Username, p.Password)
 	if err != nil {
 		p.T.Fatal(err)
 	}
 	forms, err := dev.Forms(page)
 	if err != nil || len(forms) != 1 {
-		p.T.Fatalf("%d forms at %s: %v", len(forms), page.Request.URL, err)
+		p.T.Fatalf("found %d forms at %s (error %v), want 1", len(forms), page.Request.URL, err)
 	}
 	if page, err = p.Browser.Submit(p.T.Context(), page, forms[0], nil); err != nil || page.StatusCode != http.StatusOK {
-		p.T.Fatalf("confirm: %v, %v", page, err)
+		p.T.Fatalf("confirm the sign-in: response %v, error %v; want status 200", page, err)
 	}
+
 	text, err := io.ReadAll(page.Body)
 	found := regexp.MustCompile(`<code id="copy">(.*)</code>`).FindSubmatch(text)
 	if err != nil || found == nil {
-		p.T.Fatalf("no code in %s: %v", text, err)
+		p.T.Fatalf("found no sign-in code in the page %s (error %v)", text, err)
 	}
+
 	fmt.Fprintf(code, "%s\n", found[1])
 	var printed []string
 	for lines.Scan() {
@@ -237,14 +250,14 @@ func signsInCommandLine(p *harness.Person, here harness.Region, host string, env
 // forwards runs iapmesh connect --listen.
 func (s *tcpStory) forwards() *exec.Cmd {
 	s.t.Helper()
-	s.here = harness.FreePort(s.t)
-	forward := s.serve(nil, harness.Binary(s.t), "connect", "db.localhost:"+s.db, "--listen", "127.0.0.1:"+s.here)
-	harness.ListensOn(s.t, "127.0.0.1:"+s.here)
+	s.localPort = harness.FreePort(s.t)
+	forward := s.serve(nil, harness.Binary(s.t), "connect", "db.localhost:"+s.db, "--listen", "127.0.0.1:"+s.localPort)
+	harness.ListensOn(s.t, "127.0.0.1:"+s.localPort)
 	return forward
 }
 
 func (s *tcpStory) database() []string {
-	return []string{"-X", "-h", "127.0.0.1", "-p", s.here, "-U", "ana", "-d", "postgres"}
+	return []string{"-X", "-h", "127.0.0.1", "-p", s.localPort, "-U", "ana", "-d", "postgres"}
 }
 
 func (s *tcpStory) sshOptions(port string) []string {
@@ -252,14 +265,15 @@ func (s *tcpStory) sshOptions(port string) []string {
 		"-o", "StrictHostKeyChecking=yes", "-o", "ProxyCommand=" + harness.Binary(s.t) + " connect %h:%p", port, s.ssh}
 }
 
-// maxGrowth is what a dump may add to the memory of a process.
+// maxGrowth is how many bytes a dump may add to a process's peak memory.
 const maxGrowth = 64 << 20
 
-// dumps gets a dump of a gigabyte, beside one without the mesh.
+// dumps runs a one-gigabyte pg_dump directly and through the mesh, and compares size, speed and memory use.
 func (s *tcpStory) dumps(forward *exec.Cmd) {
 	s.t.Helper()
 	s.asUser("psql", append(s.database(), "-qc", "create unlogged table orders as select i, repeat(md5(i::text), 31) "+
 		"as text from generate_series(1, 1010000) as i")...)
+
 	node := s.In("eu-west").PID
 	before := map[int]int{node: peakMemory(s.t, node), forward.Process.Pid: peakMemory(s.t, forward.Process.Pid)}
 	dump := func(port string) (int64, time.Duration) {
@@ -276,29 +290,31 @@ func (s *tcpStory) dumps(forward *exec.Cmd) {
 		}
 		return n, time.Since(began)
 	}
+
 	want, direct := dump(s.db)
-	got, through := dump(s.here)
+	got, through := dump(s.localPort)
 	if got != want || got < 1e9 {
-		s.t.Errorf("the dump has %d bytes, want %d", got, want)
+		s.t.Errorf("the dump through the mesh has %d bytes, want %d (at least 1 GB)", got, want)
 	}
 	s.t.Logf("%d MB: directly %.0f MB/s, through the mesh and a proxy %.0f MB/s", got/1e6, float64(got)/1e6/direct.Seconds(),
 		float64(got)/1e6/through.Seconds())
+
 	for pid, old := range before {
 		grown := peakMemory(s.t, pid) - old
 		s.t.Logf("process %d took %d MB more for the dump", pid, grown>>20)
 		if grown > maxGrowth {
-			s.t.Error("this is too much")
+			s.t.Errorf("peak memory grew by %v bytes during the dump, want at most 64 MiB", grown)
 		}
 	}
 }
 
-// peakMemory is the most that a process has had in memory, in bytes.
+// peakMemory returns a process's peak resident memory, in bytes.
 func peakMemory(t testing.TB, pid int) int {
 	t.Helper()
 	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", pid))
 	found := regexp.MustCompile(`VmHWM:\s+(\d+) kB`).FindSubmatch(status)
 	if err != nil || found == nil {
-		t.Fatalf("memory of process %d: %v\n%s", pid, err, status)
+		t.Fatalf("read the peak memory of process %d: %v\n%s", pid, err, status)
 	}
 	kilobytes, err := strconv.Atoi(string(found[1]))
 	if err != nil {
@@ -314,6 +330,7 @@ func (s *tcpStory) copiesFiles() {
 	random := rand.NewChaCha8([32]byte{})
 	_, _ = random.Read(data) // it never fails
 	s.write("sent", string(data), nil)
+
 	there := "postgres@ssh.localhost:" + filepath.Join(s.dir, "there")
 	s.asUser("scp", append(s.sshOptions("-P"), filepath.Join(s.dir, "sent"), there)...)
 	s.asUser("scp", append(s.sshOptions("-P"), there, filepath.Join(s.dir, "back"))...)
@@ -322,7 +339,7 @@ func (s *tcpStory) copiesFiles() {
 	}
 }
 
-// dialogue is a program of the user that answers line by line.
+// dialogue is an interactive program that responds to each input line with one output line.
 type dialogue struct {
 	t      *testing.T
 	cmd    *exec.Cmd
@@ -340,6 +357,7 @@ func (s *tcpStory) opens(name string, args ...string) *dialogue {
 	if err = errors.Join(err, outErr, d.cmd.Start()); err != nil {
 		s.t.Fatal(err)
 	}
+
 	d.in = in
 	go func() {
 		defer close(d.lines)
@@ -356,24 +374,24 @@ func (d *dialogue) says(line, want string) {
 	select {
 	case got := <-d.lines:
 		if got != want {
-			d.t.Fatalf("%s answers %q to %q, want %q\n%s", d.cmd.Path, got, line, want, d.stderr.String())
+			d.t.Fatalf("%s responded %q to %q, want %q\n%s", d.cmd.Path, got, line, want, d.stderr.String())
 		}
 	case <-time.After(harness.DoneWithin):
-		d.t.Fatalf("%s does not answer to %q\n%s", d.cmd.Path, line, d.stderr.String())
+		d.t.Fatalf("%s did not respond to %q in time\n%s", d.cmd.Path, line, d.stderr.String())
 	}
 }
 
-// ends waits until the program has ended by itself, and returns what it printed to standard error. psql notices
-// the end of its connection by its next statement.
+// ends waits until the program exits by itself, and returns its standard error. It sends input first,
+// because psql only notices a closed connection at its next statement.
 func (d *dialogue) ends() string {
 	d.t.Helper()
 	fmt.Fprintln(d.in, "select 3;")
 	fmt.Fprintln(d.in, "select 3;")
 	for line := range d.lines {
-		d.t.Errorf("%s still answers: %q", d.cmd.Path, line)
+		d.t.Errorf("%s still responds with %q, want its connection closed", d.cmd.Path, line)
 	}
 	if err := d.cmd.Wait(); err == nil {
-		d.t.Errorf("%s ends as if all were well", d.cmd.Path)
+		d.t.Errorf("%s exited with status 0, want an error for the closed connection", d.cmd.Path)
 	}
 	return d.stderr.String()
 }

@@ -21,30 +21,32 @@ import (
 	"github.com/iapmesh/iapmesh/internal/version"
 )
 
-// TestRollingUpgrade upgrades a mesh of the newest release to this program while users ask, one node at a
-// time, and goes back in another order.
+// TestRollingUpgrade upgrades a mesh from the latest release to the current build under load, one node at a
+// time, and then rolls it back in a different order.
 func TestRollingUpgrade(t *testing.T) {
 	t.Parallel()
-	upgradesAndGoesBack(t, harness.Released(t), version.PreviousRelease)
+	upgradesAndRollsBack(t, harness.Released(t), version.PreviousRelease)
 }
 
-// TestReleaseUpgradesFromOlderReleases does the same with meshes that skip releases.
+// TestReleaseUpgradesFromOlderReleases runs the rolling upgrade and rollback from each older release,
+// skipping the releases in between.
 func TestReleaseUpgradesFromOlderReleases(t *testing.T) {
 	t.Parallel()
 	if os.Getenv("IAPMESH_RELEASE") == "" {
 		t.Skip("make e2e-release runs this test")
 	}
-	t.Run("0.2", func(t *testing.T) { upgradesAndGoesBack(t, harness.Release02(t), "0.2") })
-	t.Run("0.3", func(t *testing.T) { upgradesAndGoesBack(t, harness.Release03(t), "0.3") })
-	t.Run("0.4", func(t *testing.T) { upgradesAndGoesBack(t, harness.Release04(t), "0.4") })
-	t.Run("0.5", func(t *testing.T) { upgradesAndGoesBack(t, harness.Release05(t), "0.5") })
-	t.Run("0.6", func(t *testing.T) { upgradesAndGoesBack(t, harness.Release06(t), "0.6") })
+	t.Run("0.2", func(t *testing.T) { upgradesAndRollsBack(t, harness.Release02(t), "0.2") })
+	t.Run("0.3", func(t *testing.T) { upgradesAndRollsBack(t, harness.Release03(t), "0.3") })
+	t.Run("0.4", func(t *testing.T) { upgradesAndRollsBack(t, harness.Release04(t), "0.4") })
+	t.Run("0.5", func(t *testing.T) { upgradesAndRollsBack(t, harness.Release05(t), "0.5") })
+	t.Run("0.6", func(t *testing.T) { upgradesAndRollsBack(t, harness.Release06(t), "0.6") })
 }
 
-func upgradesAndGoesBack(t *testing.T, old, release string) {
+func upgradesAndRollsBack(t *testing.T, old, release string) {
 	up, back := []string{"ctl-eu", "px-us", "ctl-us", "ctl-ap"}, []string{"ctl-us", "ctl-eu", "ctl-ap", "px-us"}
 	u := &upgrade{MixedMesh: harness.StartMixedMesh(t, old), old: old, release: release, current: harness.Binary(t),
 		began: time.Now()}
+
 	ana, bob := u.Named("ctl-eu").SignsIn(), u.Named("px-us").SignsIn()
 	u.Named("ctl-ap").Answers(bob, "/", http.StatusOK)
 	u.By(old).Run("revoke", "user", bob.Subject, "--block", "--wait")
@@ -58,7 +60,7 @@ func upgradesAndGoesBack(t *testing.T, old, release string) {
 		u.console = u.Named(up[0]).AddConsole(t)
 	}
 
-	// The command lines take turns, so that each meets leaders of both programs.
+	// The old and new CLIs take turns, so that each one talks to leaders of both versions.
 	admins := []*harness.CommandLine{u.By(old), u.By(u.current)}
 	for i, name := range up {
 		u.replace(name, u.current)
@@ -67,16 +69,17 @@ func upgradesAndGoesBack(t *testing.T, old, release string) {
 			u.underEachLeader(u.consoleWorks)
 		}
 		if i == 0 && release == "0.4" {
-			u.underEachLeader(u.consoleSettingsOf05Wait)
+			u.underEachLeader(u.refusesConsoleSettingsOf05)
 		}
 		if i == 1 {
 			u.underEachLeader(u.rotateKeys)
-			u.underEachLeader(u.revokedMeansOut)
+			u.underEachLeader(u.revokesAndBlocksUser)
 			if release == "0.2" {
-				u.LedBy(u.Named("ctl-eu"), u.featuresOf03Wait)
+				u.LedBy(u.Named("ctl-eu"), u.refusesFeaturesOf03)
 			}
 		}
 	}
+
 	harness.Eventually(t, harness.DoneWithin, "revoke user no longer warns of old nodes", func() error {
 		if out := admins[1].Run("revoke", "user", "dev/nobody"); !strings.Contains(out, "must reauthenticate") {
 			return errors.New(out)
@@ -93,7 +96,7 @@ func upgradesAndGoesBack(t *testing.T, old, release string) {
 		u.underEachLeader(func(*harness.MixedNode) { u.changesTakeEffect(admins[(i+1)%2]) })
 	}
 
-	u.load.goesOn()
+	u.load.awaitRound()
 	u.load.stop()
 	t.Logf("%d rounds of requests, %d sign-ins", u.load.rounds(), u.Users)
 	for _, n := range u.Nodes {
@@ -106,18 +109,19 @@ func upgradesAndGoesBack(t *testing.T, old, release string) {
 	}
 }
 
-// upgrade is a mesh under load whose nodes change between two programs.
+// upgrade is a mesh under load whose nodes switch between an old release and the current build.
 type upgrade struct {
 	*harness.MixedMesh
 	old, current string
-	release      string // of the old program
+	release      string // version of the old program, such as "0.4"
 	console      string // the address of the first upgraded node's console, if it has one
 	load         *load
 	began        time.Time
 	revoked      []harness.Member
 }
 
-// controlNodesGetSharedName checks that upgraded control nodes do not wait for their regular renewal.
+// controlNodesGetSharedName checks that upgraded control nodes get a certificate for
+// control.iapmesh.internal without waiting for their regular renewal.
 func (u *upgrade) controlNodesGetSharedName() {
 	u.T.Helper()
 	p := must.Get(profile.Load(u.Profile))
@@ -143,13 +147,15 @@ func (u *upgrade) oldLacks(name string) bool {
 	return !slices.Contains(feature.All().Of(u.release), name)
 }
 
-// replace restarts a node with a program. It is stopped while visitors use it, and they get no help but
-// /readyz. Only 0.2 is drained first, because it can lose a request when it stops.
+// replace restarts a node with another program. The node is stopped while users are connected to it, and
+// the load balancer relies only on /readyz. Only a 0.2 node is drained first, because it can lose a request
+// when it stops.
 func (u *upgrade) replace(name, program string) {
 	u.T.Helper()
 	n := u.Named(name)
-	u.T.Logf("%4.1f s: %s changes to %s", time.Since(u.began).Seconds(), name, program)
-	u.load.goesOn()
+	u.T.Logf("%4.1f s: restarting %s with %s", time.Since(u.began).Seconds(), name, program)
+	u.load.awaitRound()
+
 	undo := func() {}
 	if n.Program == u.old && u.release == "0.2" {
 		undo = u.load.drain(n)
@@ -158,11 +164,13 @@ func (u *upgrade) replace(name, program string) {
 	undo()
 	n.Start(program)
 	n.IsReady()
+
 	u.load.reconnect()
 	u.IsHealthy()
 }
 
-// underEachLeader calls f once for each program that a control node runs, while such a node leads.
+// underEachLeader calls f once for each version that a control node runs, while a node of that version is
+// the leader.
 func (u *upgrade) underEachLeader(f func(leader *harness.MixedNode)) {
 	u.T.Helper()
 	for _, program := range []string{u.old, u.current} {
@@ -174,14 +182,15 @@ func (u *upgrade) underEachLeader(f func(leader *harness.MixedNode)) {
 	}
 }
 
-// changesTakeEffect signs a user in at each node. Then an administrator changes a route and revokes one of the
-// users. When the command says that this is in force, every node must decide by it.
+// changesTakeEffect signs a user in at each node. Then an administrator changes a route and revokes one of
+// the users. Once the command reports a change as in force, every node must enforce it.
 func (u *upgrade) changesTakeEffect(admin *harness.CommandLine) {
 	u.T.Helper()
 	var users []harness.Member
 	for _, n := range u.Nodes {
 		users = append(users, n.SignsIn())
 	}
+
 	turn := len(u.revoked)
 	leaves, stays := users[turn%len(users)], users[(turn+1)%len(users)]
 	path := fmt.Sprintf("/change-%d", turn)
@@ -189,9 +198,10 @@ func (u *upgrade) changesTakeEffect(admin *harness.CommandLine) {
 	admin.Run("apply", "-f", u.Write("route.yaml", route), "--wait")
 	for _, n := range u.Nodes {
 		if got := n.Answers(leaves, "/changing", http.StatusOK).Path; got != path {
-			u.T.Fatalf("%s forwards to %s, although the change to %s is said to be in force", n.Name, got, path)
+			u.T.Fatalf("%s forwards to %s, want %s because apply --wait reported the change as in force", n.Name, got, path)
 		}
 	}
+
 	admin.Run("revoke", "user", leaves.Subject, "--wait")
 	u.revoked = append(u.revoked, leaves)
 	for _, n := range u.Nodes {
@@ -200,9 +210,9 @@ func (u *upgrade) changesTakeEffect(admin *harness.CommandLine) {
 	}
 }
 
-// revokedMeansOut revokes, blocks and unblocks a user while ctl-ap runs the released program. If that one does
-// not ask revoked users for credentials, the command must say so.
-func (u *upgrade) revokedMeansOut(*harness.MixedNode) {
+// revokesAndBlocksUser revokes, blocks and unblocks a user while ctl-ap runs the old release. If that
+// release does not make revoked users reauthenticate, the command must warn about it.
+func (u *upgrade) revokesAndBlocksUser(*harness.MixedNode) {
 	u.T.Helper()
 	admin, old, current := u.By(u.current), u.Named("ctl-ap"), u.Named("px-us")
 	who := old.SignsIn()
@@ -210,14 +220,16 @@ func (u *upgrade) revokedMeansOut(*harness.MixedNode) {
 	warns := strings.Contains(out, "too old to make a revoked user reauthenticate") && strings.Contains(out, old.Name) &&
 		strings.Contains(out, who.Subject+" --block")
 	if warns != u.oldLacks(feature.Reauthentication) {
-		u.T.Errorf("%s runs %s, and revoke user says:\n%s", old.Name, u.release, out)
+		u.T.Errorf("%s runs %s: want revoke user to warn if and only if that release lacks reauthentication, got:\n%s",
+			old.Name, u.release, out)
 	}
 
 	if u.oldLacks(feature.Consents) {
 		_, err := admin.Try("revoke", "consent", "mcp-4f1c")
 		said := fmt.Sprint(err)
 		if !strings.Contains(said, "too old to refuse its client") || !strings.Contains(said, old.Name) {
-			u.T.Errorf("%s ignores the end of a consent, and revoke consent says: %v", old.Name, err)
+			u.T.Errorf("%s cannot enforce a revoked consent: revoke consent returned %v, want an error that names the node as too old",
+				old.Name, err)
 		}
 	} else {
 		admin.Run("revoke", "consent", "mcp-4f1c")
@@ -227,7 +239,8 @@ func (u *upgrade) revokedMeansOut(*harness.MixedNode) {
 	out = admin.Run("revoke", "user", who.Subject, "--block", "--wait")
 	_, ignoring, _ := strings.Cut(out, "block only the account: ")
 	if strings.Contains(ignoring, old.Name) != u.oldLacks(feature.BlockAddress) {
-		u.T.Errorf("%s runs %s, and revoke user --block says:\n%s", old.Name, u.release, out)
+		u.T.Errorf("%s runs %s: want revoke user --block to name the node if and only if that release cannot block addresses, got:\n%s",
+			old.Name, u.release, out)
 	}
 
 	admin.Run("delete", "revocation", who.Subject, "--wait")
@@ -246,8 +259,9 @@ func (u *upgrade) consoleFile(settings string) string {
 	return u.Write("console.yaml", console+u.Configuration())
 }
 
-// consoleSettingsOf05Wait checks that the settings that a console of 0.4 would ignore cannot be applied.
-func (u *upgrade) consoleSettingsOf05Wait(leader *harness.MixedNode) {
+// refusesConsoleSettingsOf05 checks that console settings introduced in 0.5 cannot be applied while a 0.4
+// node would ignore them.
+func (u *upgrade) refusesConsoleSettingsOf05(leader *harness.MixedNode) {
 	u.T.Helper()
 	for _, tc := range []struct{ field, value, feature string }{
 		{"command_line", "true", "admin-sessions"}, {"mfa", "1h", "console-requirements"},
@@ -280,15 +294,16 @@ func (u *upgrade) consoleWorks(leader *harness.MixedNode) {
 		u.T.Fatalf("sign in at the console while %s leads: %v", leader.Name, err)
 	}
 
-	// Only the leader knows the sessions, so it has accepted the console's cookie too.
+	// Only the leader knows the sessions, so this page shows that it accepted the console's cookie too.
 	a, err := harness.ReadAnswer(page)
 	if err != nil || a.Status != http.StatusOK || !strings.Contains(string(a.Body), "users are signed in") {
-		u.T.Errorf("the console while %s leads: status %d, %v: %s", leader.Name, a.Status, err, a.Body)
+		u.T.Errorf("console sessions page while %s leads: status = %d, error %v; want 200 and the number of signed-in users: %s",
+			leader.Name, a.Status, err, a.Body)
 	}
 }
 
-// featuresOf03Wait tries to use what nodes of 0.2 do not understand.
-func (u *upgrade) featuresOf03Wait() {
+// refusesFeaturesOf03 checks that route types introduced in 0.3 cannot be applied while 0.2 nodes remain.
+func (u *upgrade) refusesFeaturesOf03() {
 	u.T.Helper()
 	admin := u.By(u.current)
 	const server = "{kind: Route, name: server, hosts: [server.localhost], "
@@ -303,19 +318,21 @@ func (u *upgrade) featuresOf03Wait() {
 	}
 }
 
-// rotateKeys replaces the mesh's keys by the command line that the leader does not run. Nodes of both programs
-// must then sign with new keys.
+// rotateKeys rotates the mesh's keys with the CLI of the version that the leader does not run. Nodes of
+// both versions must then sign with new keys.
 func (u *upgrade) rotateKeys(leader *harness.MixedNode) {
 	u.T.Helper()
 	admin := u.By(u.old)
 	if leader.Program == u.old {
 		admin = u.By(u.current)
 	}
+
 	signedBy := func(n *harness.MixedNode) string { return harness.KIDOf(u.T, n.SignsIn().Cookie.Value) }
 	var before []string
 	for _, n := range u.Nodes {
 		before = append(before, signedBy(n))
 	}
+
 	admin.Run("rotate", "group", "proxies", "--wait")
 	admin.Run("rotate", "session-keys", "--wait")
 	for i, n := range u.Nodes {

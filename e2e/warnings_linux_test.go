@@ -13,21 +13,22 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// The rule for warnings: if the users of a route cannot be served, a warning names the route or the cause within
-// a minute. When they can, it is gone within a minute.
+// The rule for warnings: if a route's users cannot be served, a warning must name the route or the cause
+// within a minute. Once they can be served again, the warning must disappear within a minute.
 const (
 	warnsWithin = time.Minute
-	// leadsLongEnough is what a new leader gets to hear all nodes, and to miss the others.
+	// leadsLongEnough is how long a new leader is given to hear from the live nodes and to notice the missing
+	// ones.
 	leadsLongEnough = 30 * time.Second
 	// probeInterval is the time between requests to a route at one proxy.
 	probeInterval = time.Second
 )
 
-// routePaths are the routes of the cluster on hosts.
-var routePaths = map[string]string{"app": "/page", "always": "/always", "far": "/far"} // never written
+// routePaths maps each route of the multi-host cluster to a path that it serves.
+var routePaths = map[string]string{"app": "/page", "always": "/always", "far": "/far"} // read-only
 
-// way is a route at one proxy.
-type way struct {
+// routeAtProxy identifies one route as served by one proxy.
+type routeAtProxy struct {
 	route string
 	proxy *server
 }
@@ -35,22 +36,23 @@ type way struct {
 // failure is an unbroken series of failed requests.
 type failure struct {
 	since    time.Time
-	answered bool // the proxy has answered the last one, with an error
+	answered bool // whether the proxy responded to the last request, with an error status
 }
 
-// failures are the ways that fail now.
+// failures tracks the routes that are currently failing at each proxy.
 type failures struct {
 	mu  sync.Mutex
-	now map[way]failure
+	now map[routeAtProxy]failure
 }
 
-func (f *failures) note(w way, status int, err error) {
+func (f *failures) note(w routeAtProxy, status int, err error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if status == http.StatusOK {
 		delete(f.now, w)
 		return
 	}
+
 	this, failed := f.now[w]
 	if !failed {
 		this.since = time.Now()
@@ -59,18 +61,20 @@ func (f *failures) note(w way, status int, err error) {
 	f.now[w] = this
 }
 
-// overdue lists the ways whose users have failed for a minute. A proxy that does not answer fails nobody while
-// another one of its region serves: load balancers and clients go there.
-func (f *failures) overdue(servers []*server) (out []way) {
+// overdue returns the routes that have been failing at a proxy for over a minute. An unresponsive proxy
+// does not count while another proxy in its region serves the route, because load balancers and clients
+// fail over to that one.
+func (f *failures) overdue(servers []*server) (out []routeAtProxy) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	long := func(w way) bool {
+	long := func(w routeAtProxy) bool {
 		this, failed := f.now[w]
 		return failed && time.Since(this.since) > warnsWithin
 	}
+
 	for w, this := range f.now {
 		replaced := slices.ContainsFunc(servers, func(s *server) bool {
-			return s.isProxy() && s.region == w.proxy.region && !long(way{w.route, s})
+			return s.isProxy() && s.region == w.proxy.region && !long(routeAtProxy{w.route, s})
 		})
 		if long(w) && (this.answered || !replaced) {
 			out = append(out, w)
@@ -80,7 +84,7 @@ func (f *failures) overdue(servers []*server) (out []way) {
 }
 
 // isNamedIn reports whether a warning names the route, or the proxy or its region as the cause.
-func (w way) isNamedIn(status *iapmeshv1.Status) bool {
+func (w routeAtProxy) isNamedIn(status *iapmeshv1.Status) bool {
 	return slices.ContainsFunc(status.Warnings, func(warning *iapmeshv1.Warning) bool {
 		words := strings.FieldsFunc(warning.Text, func(c rune) bool { return strings.ContainsRune(" ,.:;()", c) })
 		words = append(words, warning.Subject, nameOf(status, warning.Subject))
@@ -89,9 +93,10 @@ func (w way) isNamedIn(status *iapmeshv1.Status) bool {
 	})
 }
 
-// expectsWarnings opens each route at each proxy until ctx ends, and holds the status against what fails.
+// expectsWarnings requests each route at each proxy until ctx is canceled, and checks that the status has a
+// warning for every lasting failure.
 func (tr *traffic) expectsWarnings(ctx context.Context, visitor *user) {
-	w, failed := tr.cluster, &failures{now: map[way]failure{}}
+	w, failed := tr.cluster, &failures{now: map[routeAtProxy]failure{}}
 	var users sync.WaitGroup
 	defer users.Wait()
 	for s, c := range visitor.to {
@@ -99,14 +104,15 @@ func (tr *traffic) expectsWarnings(ctx context.Context, visitor *user) {
 			users.Go(func() {
 				harness.Every(ctx, probeInterval, func() {
 					status, err := tr.opens(ctx, c, path)
-					failed.note(way{route, s}, status, err)
+					failed.note(routeAtProxy{route, s}, status, err)
 				})
 			})
 		}
 	}
+
 	var term uint64
 	var leadsSince time.Time
-	judged := map[way]bool{}
+	judged := map[routeAtProxy]bool{}
 	harness.Every(ctx, 3*time.Second, func() {
 		before := failed.overdue(w.servers)
 		status, err := w.QuickStatus()
@@ -118,7 +124,7 @@ func (tr *traffic) expectsWarnings(ctx context.Context, visitor *user) {
 		}
 
 		// A warning can end with its cause, before the next request shows that the route has recovered.
-		if slices.ContainsFunc(before, func(failing way) bool { return !failing.isNamedIn(status) }) {
+		if slices.ContainsFunc(before, func(failing routeAtProxy) bool { return !failing.isNamedIn(status) }) {
 			select {
 			case <-ctx.Done():
 				return
@@ -132,21 +138,21 @@ func (tr *traffic) expectsWarnings(ctx context.Context, visitor *user) {
 		for _, still := range failed.overdue(w.servers) {
 			named := still.isNamedIn(status)
 			if first, seen := judged[still]; !slices.Contains(before, still) || seen && (named || !first) {
-				continue // one line for each way, and one more if its warning goes too early
+				continue // report each route once, and again only if its warning disappears too early
 			}
 			judged[still] = named
 			if named {
 				w.T.Logf("route %s fails at %s, and a warning says so", still.route, still.proxy.name)
 			} else {
-				w.T.Errorf("route %s has failed at %s for over %s, and the warnings are %v", still.route,
-					still.proxy.name, warnsWithin, status.Warnings)
+				w.T.Errorf("route %s has failed at %s for over %s, want a warning that names it; warnings = %v",
+					still.route, still.proxy.name, warnsWithin, status.Warnings)
 			}
 		}
 	})
 }
 
-// warningsEnd waits, without any traffic, until the status has no warning. That commits may be lost is no
-// outage: it stays until an administrator has seen to it.
+// warningsEnd waits, without any traffic, until the status has no warnings. It ignores the warning about
+// possibly lost commits, which is not an outage and stays until an administrator resolves it.
 func (w *wideCluster) warningsEnd() {
 	w.T.Helper()
 	harness.Eventually(w.T, warnsWithin, "the warnings are gone", func() error {

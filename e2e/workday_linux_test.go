@@ -21,27 +21,27 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev/ca"
 )
 
-// workday is a mesh whose users sign in at an identity provider by others, and on which hours pass at once:
-// the clocks of all processes can be moved.
+// workday is a mesh whose users sign in at a third-party identity provider, and in which hours can pass
+// instantly, because the clocks of all processes can be advanced.
 type workday struct {
 	*harness.DevMesh
 	provider *provider
-	hosts    []string // of the application
+	hosts    []string // the application's host names
 	clock    clock
-	time     time.Duration // that has passed
+	time     time.Duration // simulated time that has passed
 }
 
-// account is one at the provider.
+// account is a user account at the provider.
 type account struct {
 	Groups   []string `json:"groups"`
 	Disabled bool     `json:"disabled"`
 }
 
-// provider is apps/provider.mjs.
+// provider is the OIDC provider in apps/provider.mjs.
 type provider struct {
 	t      testing.TB
 	issuer string
-	file   string // of the switches
+	file   string // the JSON file from which the provider reads switches
 	out    *harness.Output
 
 	mu       sync.Mutex
@@ -49,22 +49,25 @@ type provider struct {
 		Users map[string]account `json:"users"`
 		Down  bool               `json:"down"`
 		Loses string             `json:"loses"` // the user whose responses are dropped
-		Takes int                `json:"takes"` // ms, before it answers a use of a refresh token
+		Takes int                `json:"takes"` // delay in ms before it responds to a refresh request
 	}
 }
 
-// startWorkday skips unless IAPMESH_APPS is the directory with the provider and what it needs.
+// startWorkday starts the mesh and the provider. It skips the test unless IAPMESH_APPS names the directory
+// with the provider and its dependencies.
 func startWorkday(t *testing.T) *workday {
 	t.Helper()
 	apps := os.Getenv("IAPMESH_APPS")
 	if apps == "" {
 		t.Skip("make e2e-apps runs this test")
 	}
+
 	clock := newClock(t)
 	t.Setenv("CLOCK_SKEW", clock.file)
 	t.Setenv(harness.BinaryVariable, buildSkewable(t))
 	d := &workday{DevMesh: harness.StartMesh(t), clock: clock}
 	d.startProvider(apps)
+
 	d.hosts = []string{d.Hosts.Echo, "wiki.localhost", "shop.localhost"}
 	text, err := os.ReadFile(d.MeshYAML)
 	if err != nil {
@@ -80,6 +83,7 @@ func startWorkday(t *testing.T) *workday {
 	}
 	d.setClientSecret(clientSecret)
 	d.Run("apply", "-f", d.MeshYAML, "--wait")
+
 	visitor := d.Person("ana")
 	for _, r := range d.Regions {
 		for _, host := range d.hosts {
@@ -94,7 +98,7 @@ func startWorkday(t *testing.T) *workday {
 
 const clientSecret = "the secret of the mesh"
 
-// setClientSecret changes what the mesh tells the provider.
+// setClientSecret changes the client secret that the mesh sends to the provider.
 func (d *workday) setClientSecret(secret string) {
 	d.T.Helper()
 	file := filepath.Join(d.Dir, "client-secret")
@@ -114,10 +118,12 @@ func (d *workday) startProvider(apps string) {
 	if err != nil {
 		d.T.Fatal(err)
 	}
+
 	address := netip.MustParseAddrPort(harness.FreeAddress(d.T))
 	p := &provider{t: d.T, issuer: "https://" + address.String(), file: filepath.Join(d.Dir, "switches.json")}
 	p.switches.Users = map[string]account{}
 	p.change(func() {})
+
 	client := map[string]any{"client_id": "iapmesh", "client_secret": clientSecret,
 		"grant_types":                         []string{"authorization_code", "refresh_token"},
 		"backchannel_logout_session_required": true,
@@ -129,12 +135,14 @@ func (d *workday) startProvider(apps string) {
 		left = append(left, d.In(r.Name).URL(d.Hosts.SignIn, "/.iapmesh/sign_out/complete"))
 	}
 	client["redirect_uris"], client["post_logout_redirect_uris"] = back, left
+
 	config, err := json.Marshal(map[string]any{"issuer": p.issuer, "port": address.Port(), "cert": cert, "key": key,
 		"ca": d.CAFile, "client": client, "clock": d.clock.file, "switches": p.file})
 	file := filepath.Join(d.Dir, "provider.json")
 	if err = errors.Join(err, os.WriteFile(file, config, 0o600)); err != nil {
 		d.T.Fatal(err)
 	}
+
 	p.out = harness.StartProcess(d.T.(*testing.T), d.DevMesh, "node", filepath.Join(apps, "provider.mjs"), file).Stdout.(*harness.Output)
 	c := dev.Client(dev.Config{CA: d.Roots})
 	defer c.CloseIdleConnections()
@@ -148,23 +156,25 @@ func (d *workday) startProvider(apps string) {
 	d.provider = p
 }
 
-// change sets switches.
+// change calls set to modify the provider's switches, and then writes them to its file.
 func (p *provider) change(set func()) {
 	p.t.Helper()
 	p.mu.Lock()
 	defer p.mu.Unlock()
+
 	set()
 	data, err := json.Marshal(p.switches)
 	next := p.file + ".next"
 	if err = errors.Join(err, os.WriteFile(next, data, 0o600)); err == nil {
-		err = os.Rename(next, p.file) // it is read at any time
+		err = os.Rename(next, p.file) // replace atomically, because the provider may read the file at any time
 	}
 	if err != nil {
 		p.t.Fatal(err)
 	}
 }
 
-// answers are those to each use of a user's refresh tokens, in their order: "yes", "lost", or why not.
+// answers returns the provider's answer to each use of a user's refresh tokens, in order: "yes", "lost", or
+// the reason for a refusal.
 func (p *provider) answers(user string) []string {
 	p.t.Helper()
 	var all []string
@@ -174,7 +184,7 @@ func (p *provider) answers(user string) []string {
 			continue
 		}
 		if err := json.Unmarshal([]byte(line), &use); err != nil {
-			p.t.Fatalf("the provider says %s: %v", line, err)
+			p.t.Fatalf("parse the provider's log line %s: %v", line, err)
 		}
 		if cmp.Or(user, use.User) == use.User {
 			all = append(all, use.Answer)
@@ -183,8 +193,8 @@ func (p *provider) answers(user string) []string {
 	return all
 }
 
-// keptSecret finds no refresh token in what the nodes have printed.
-func (d *workday) keptSecret() {
+// logsNoRefreshToken checks that no refresh token appears in the nodes' output.
+func (d *workday) logsNoRefreshToken() {
 	d.T.Helper()
 	printed, tokens := d.DevMesh.Out.String(), 0
 	for line := range strings.Lines(d.provider.out.String()) {
@@ -193,23 +203,24 @@ func (d *workday) keptSecret() {
 			continue
 		}
 		if tokens++; strings.Contains(printed, use.Next) {
-			d.T.Errorf("a node has printed a refresh token: %s", use.Next)
+			d.T.Errorf("the nodes' output contains the refresh token %s, want it never logged", use.Next)
 		}
 	}
+
 	if tokens == 0 {
-		d.T.Error("the provider gave no refresh token")
+		d.T.Error("the provider issued no refresh tokens, want at least one to search for")
 	}
 }
 
-// employs opens an account, and returns its owner with a new browser.
-func (d *workday) employs(name string, groups ...string) *harness.Person {
+// createsUser creates an account at the provider, and returns its user with a new browser.
+func (d *workday) createsUser(name string, groups ...string) *harness.Person {
 	d.T.Helper()
 	d.provider.change(func() { d.provider.switches.Users[name] = account{Groups: groups} })
 	return d.PersonOf(dev.User{Username: name + "@example.com", Subject: name, Password: "any"})
 }
 
-// signsOutThere signs a person out at the provider.
-func (d *workday) signsOutThere(p *harness.Person) {
+// signsOutAtProvider signs a user out at the identity provider.
+func (d *workday) signsOutAtProvider(p *harness.Person) {
 	d.T.Helper()
 	page, err := p.Browser.Get(d.T.Context(), d.provider.issuer+"/session/end")
 	if err != nil {
@@ -217,15 +228,15 @@ func (d *workday) signsOutThere(p *harness.Person) {
 	}
 	forms, err := dev.Forms(page)
 	if err != nil || len(forms) != 1 {
-		d.T.Fatalf("sign out at the provider: %d forms, %v", len(forms), err)
+		d.T.Fatalf("the provider's sign-out page has %d forms (error %v), want 1", len(forms), err)
 	}
 	if page, err = p.Browser.Submit(d.T.Context(), page, forms[0], map[string]string{"logout": "yes"}); err != nil ||
 		page.StatusCode != http.StatusOK {
-		d.T.Fatalf("sign out at the provider: %v, %v", page, err)
+		d.T.Fatalf("submit the provider's sign-out form: response %v, error %v; want status 200", page, err)
 	}
 }
 
-// passes lets time pass, for all at once, and waits until every region serves again.
+// passes advances the clocks of all processes at once, and waits until every region is ready again.
 func (d *workday) passes(t time.Duration) {
 	d.T.Helper()
 	d.time += t
@@ -245,14 +256,14 @@ func (d *workday) passes(t time.Duration) {
 	}
 }
 
-// renewals counts those that the nodes answered as leaders, by result.
+// renewals returns how many session renewals with the given result the nodes have handled as leaders.
 func (d *workday) renewals(result string) int {
 	d.T.Helper()
 	total := 0
 	for _, r := range d.Regions {
 		answer, err := http.Get("http://" + r.Ops + "/metrics")
 		if err != nil {
-			continue // it was killed
+			continue // the node was killed
 		}
 		text, err := io.ReadAll(answer.Body)
 		_ = answer.Body.Close()
@@ -272,7 +283,7 @@ func (d *workday) renewals(result string) int {
 	return total
 }
 
-// warns is nil if status says, or does not say, that the provider does not answer.
+// warns returns nil if the presence of the status warning about an unresponsive provider matches wanted.
 func (d *workday) warns(wanted bool) error {
 	out, err := d.Try("status")
 	if err == nil && strings.Contains(out, "is not responding to the leader") != wanted {
@@ -281,9 +292,11 @@ func (d *workday) warns(wanted bool) error {
 	return err
 }
 
-// isAsked tries until what the provider says has its effect. The leader does not ask it within ten seconds after
-// its election, nor within thirty after it did not answer. What was renewed meanwhile is due ten minutes later.
-func (d *workday) isAsked(what string, try func() error) {
+// awaitProviderCheck retries try until the provider's answer has taken effect. The leader does not call the
+// provider within ten seconds of its election, or within thirty seconds of a call that got no response.
+// Sessions that were renewed in the meantime are due again ten minutes later, so the function also advances
+// the clock.
+func (d *workday) awaitProviderCheck(what string, try func() error) {
 	d.T.Helper()
 	for range 4 {
 		again := time.After(12 * time.Second)

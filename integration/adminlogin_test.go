@@ -27,20 +27,20 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestAdminLoginCodeAdmitsOneKey(t *testing.T) {
+func TestAdminLoginCodeWorksOnlyForTheRequestingKey(t *testing.T) {
 	t.Parallel()
 	mesh, ctx := startSSOMesh(t, "eu-west"), t.Context()
 	own, other := mesh.newLogin(), mesh.newLogin()
 	code := url.Values{"code": {must.Get(own.Code(ctx, ssoOwner))}}
 
-	if sessions := mesh.stored().sessions(); len(sessions) > 0 {
-		t.Errorf("confirming has registered %v", sessions)
+	if sessions := mesh.storedAdmin().sessions(); len(sessions) > 0 {
+		t.Errorf("sessions after confirming a login but before redeeming its code = %v, want none", sessions)
 	}
 	wantErrorWith(t, errorOfLogin(other.Redeem(ctx, code)), "belongs to another login")
 
 	first, retry := mesh.use(own.Redeem(ctx, code)), mesh.use(own.Redeem(ctx, code))
 	if sessions := retry.sessions(); len(sessions) != 1 {
-		t.Errorf("after a retry: %v", sessions)
+		t.Errorf("sessions after redeeming the same code twice = %v, want exactly one", sessions)
 	}
 
 	first.revoke(iapmeshv1.RevokeTarget_REVOKE_TARGET_SESSION, first.Session.ID, false)
@@ -53,7 +53,8 @@ func TestAdminLoginCodeAdmitsOneKey(t *testing.T) {
 	wantErrorWith(t, errorOfLogin(other.Redeem(ctx, code)), "the code has expired")
 }
 
-// confirmToLoopback returns the form that a CLI with a loopback port would receive.
+// confirmToLoopback confirms a login in the browser, and returns the form that a CLI listening on a
+// loopback port would receive.
 func confirmToLoopback(t *testing.T, l *adminlogin.Login) (url.Values, error) {
 	t.Helper()
 	cli := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -84,7 +85,7 @@ func TestAdminLoginSendsCodeOnlyToLoopback(t *testing.T) {
 	must.Do(t, mesh.use(l.Redeem(ctx, form)).write())
 }
 
-func TestAdminLoginAcceptsNoCookieAndNothingFromProxies(t *testing.T) {
+func TestAdminLoginRejectsCookiesAndProxyCredentials(t *testing.T) {
 	t.Parallel()
 	mesh, ctx := startSSOMesh(t, "eu-west"), t.Context()
 	victim, thief := mesh.newLogin(), mesh.newLogin()
@@ -97,7 +98,7 @@ func TestAdminLoginAcceptsNoCookieAndNothingFromProxies(t *testing.T) {
 			[]*http.Cookie{{Name: name, Value: cookie.Value, Path: "/", Secure: true}})
 	}
 	if at := must.Get(thief.Browser.Get(ctx, thief.URL())).Request.URL; at.Hostname() == nodetest.ConsoleHost {
-		t.Errorf("with a console cookie, the login skips the identity provider: %s", at)
+		t.Errorf("with a console cookie, the login ends at %s, want a redirect to the identity provider", at)
 	}
 	wantErrorWith(t, errorOfLogin(thief.Redeem(ctx, url.Values{"code": {cookie.Value}})), "the code is not valid")
 
@@ -106,7 +107,7 @@ func TestAdminLoginAcceptsNoCookieAndNothingFromProxies(t *testing.T) {
 	must.Get(victim.Browser.SignIn(ctx, application, ssoOwner, mesh.Password(ssoOwner)))
 	tokens := victim.Browser.Client.Jar.Cookies(must.Get(url.Parse(application)))
 	if len(tokens) == 0 {
-		t.Fatal("the proxy has set no cookie")
+		t.Fatal("the proxy set no cookie after sign-in, want a session cookie")
 	}
 	for _, token := range tokens {
 		wantErrorWith(t, errorOfLogin(thief.Redeem(ctx, url.Values{"code": {token.Value}})), "the code is not valid")
@@ -128,7 +129,7 @@ func TestAdminLoginAcceptsNoCookieAndNothingFromProxies(t *testing.T) {
 	wantErrorWith(t, err, "is not a control node")
 }
 
-func TestAdminLoginAndConsoleRequireMFAAndClass(t *testing.T) {
+func TestAdminLoginAndConsoleRequireMFAAndACR(t *testing.T) {
 	t.Parallel()
 	for _, tc := range []struct{ setting, ended, refused string }{
 		{"mfa: 10m", "requires MFA", "did not confirm that you completed MFA"},
@@ -145,7 +146,7 @@ func TestAdminLoginAndConsoleRequireMFAAndClass(t *testing.T) {
 			mesh.ProviderStepUp(idp.Ignore)
 			wantErrorWith(t, errorOfLogin(mesh.newLogin().Person(t.Context(), ssoOwner)), tc.refused)
 			if weakConsoleWorks() || mesh.openConsole(mesh.newLogin(), ssoOwner)() {
-				t.Error("a password opens the console")
+				t.Error("the console accepts a password-only sign-in, want it refused")
 			}
 
 			mesh.ProviderStepUp(idp.Deliver)
@@ -165,7 +166,7 @@ func TestAdminLoginLastsOnlyAsLongAsItsMFA(t *testing.T) {
 
 	s := owner.sessions()[0]
 	if life := must.Get(owner.Credential()).Leaf.NotAfter.Sub(s.MfaAt.AsTime()); life != 20*time.Minute {
-		t.Errorf("the certificate expires %v after the MFA", life)
+		t.Errorf("the certificate expires %v after the MFA, want 20m", life)
 	}
 
 	mesh.Drift(6 * time.Minute)
@@ -178,17 +179,18 @@ func TestAdminLoginAndConsoleRequireDevice(t *testing.T) {
 	t.Parallel()
 	mesh, ctx := startSSOMesh(t, "eu-west"), t.Context()
 	laptops, phones, impostor := newMDM(t, "Laptops"), newMDM(t, "Phones"), newMDM(t, "Laptops")
-	on := func(ca *mdm.CA) *adminlogin.Login {
+	loginOnDevice := func(ca *mdm.CA) *adminlogin.Login {
 		l := mesh.newLogin()
 		certificate := must.Get(ca.Issue(x509.Certificate{Subject: pkix.Name{CommonName: "one"}}))
 		l.Browser.Client.Transport.(*http.Transport).TLSClientConfig.GetClientCertificate =
 			func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &certificate, nil }
 		return l
 	}
-	mesh.nameEditors("shop", "email:dev/mallory@example.com")
+
+	mesh.setZoneEditors("shop", "email:dev/mallory@example.com")
 	editor := mesh.login("mallory@example.com")
-	laptop, withoutDevice := on(laptops), mesh.login(ssoOwner)
-	mesh.openConsole(laptop, ssoOwner) // leaves a connection without a certificate
+	laptop, withoutDevice := loginOnDevice(laptops), mesh.login(ssoOwner)
+	mesh.openConsole(laptop, ssoOwner) // leaves an open connection that has no client certificate
 
 	mesh.Apply(fmt.Sprintf(`{kind: DeviceAuthority, name: laptops, ca: %q}
 ---
@@ -201,23 +203,23 @@ func TestAdminLoginAndConsoleRequireDevice(t *testing.T) {
 	editor.hasEnded("requires a managed device")
 
 	for l, want := range map[*adminlogin.Login]string{mesh.newLogin(): "This is not a managed device",
-		on(phones): "certificate is not valid", on(impostor): "certificate is not valid"} {
+		loginOnDevice(phones): "certificate is not valid", loginOnDevice(impostor): "certificate is not valid"} {
 		_, err := confirmToLoopback(t, l)
 		wantErrorWith(t, err, want)
 		if mesh.openConsole(l, ssoOwner)() {
-			t.Errorf("the console opens, want %q", want)
+			t.Errorf("the console accepts a browser without an approved device certificate, want it refused with %q", want)
 		}
 	}
-	wantErrorWith(t, errorOfLogin(on(laptops).Person(ctx, ssoOwner)), "without --no-browser")
+	wantErrorWith(t, errorOfLogin(loginOnDevice(laptops).Person(ctx, ssoOwner)), "without --no-browser")
 
 	owner := mesh.use(laptop.Redeem(ctx, must.Get(confirmToLoopback(t, laptop))))
 	awaitEnd, consoleWorks := owner.watch(), mesh.openConsole(laptop, ssoOwner)
 	if !consoleWorks() {
-		t.Error("the console refuses a managed device")
+		t.Error("the console refuses a managed device, want it accepted")
 	}
 
 	for path, want := range map[string]string{
-		"/devices?user=" + ssoOwner:         "1 session", // the CLI's
+		"/devices?user=" + ssoOwner:         "1 session", // the CLI's session
 		"/devices?user=" + ssoViewer:        "has 0 devices",
 		"/devices/block?device=laptops/ONE": "Block your own device",
 	} {
@@ -228,16 +230,18 @@ func TestAdminLoginAndConsoleRequireDevice(t *testing.T) {
 		})
 	}
 
-	resp := mesh.stored().revoke(iapmeshv1.RevokeTarget_REVOKE_TARGET_DEVICE, "laptops/one", true)
+	resp := mesh.storedAdmin().revoke(iapmeshv1.RevokeTarget_REVOKE_TARGET_DEVICE, "laptops/one", true)
 	wantErrorWith(t, awaitEnd(), "its device was revoked")
 	if consoleWorks() || resp.Ended.GetCount() != 1 {
-		t.Errorf("after the block: the console works: %v; ended: %v", consoleWorks(), resp.Ended)
+		t.Errorf("after blocking the device: console works = %v, ended sessions = %v; want false and 1 session",
+			consoleWorks(), resp.Ended)
 	}
-	_, err := confirmToLoopback(t, on(laptops))
+	_, err := confirmToLoopback(t, loginOnDevice(laptops))
 	wantErrorWith(t, err, "This device is blocked")
 }
 
-// ciMesh has the owner Service "deploy" for a platform's main branch, and "shop" without a role.
+// ciMesh is a mesh with two Services that sign in with a CI platform's tokens: "deploy", which is an owner
+// and accepts the main branch, and "shop", which has no role.
 type ciMesh struct {
 	*ssoMesh
 	platform *platformtest.Platform
@@ -282,8 +286,8 @@ func TestAdminLoginChecksServiceToken(t *testing.T) {
 	with := func(claims platformtest.Claims) string { return mesh.platform.Pod(mesh.audience, mesh.Now(), claims) }
 
 	mesh.refuses(with(platformtest.Claims{"ref": "feature"}), generic)
-	if r := mesh.recorded("service/deploy", "admin.login", audit.Deny); !strings.Contains(r.Reason, `ref is "feature"`) {
-		t.Errorf("the audit log does not explain the refusal: %q", r.Reason)
+	if r := mesh.awaitAuditRecord("service/deploy", "admin.login", audit.Deny); !strings.Contains(r.Reason, `ref is "feature"`) {
+		t.Errorf("reason in the audit record = %q, want it to name the mismatched claim ref", r.Reason)
 	}
 
 	mesh.refuses(with(platformtest.Claims{"ref": "main", "aud": "https://" + nodetest.EchoHost}), generic)
@@ -301,12 +305,12 @@ func TestAdminLoginChecksServiceToken(t *testing.T) {
 	}
 	mesh.refuses(token, "already been used")
 	mesh.refuses(mesh.platform.Twin(token), "already been used")
-	if r := mesh.recorded("service/deploy", "admin.login", audit.Allow); r.Detail["vouched_for"] != platformtest.Subject {
-		t.Errorf("the record does not name the job: %v", r.Detail)
+	if r := mesh.awaitAuditRecord("service/deploy", "admin.login", audit.Allow); r.Detail["vouched_for"] != platformtest.Subject {
+		t.Errorf("detail of the login's audit record = %v, want vouched_for to be the job's subject", r.Detail)
 	}
 }
 
-func TestAdminSessionFollowsItsService(t *testing.T) {
+func TestAdminSessionReflectsChangesToItsService(t *testing.T) {
 	t.Parallel()
 	mesh := startCIMesh(t, "eu-west")
 	job := mesh.job(mesh.token())
@@ -317,7 +321,7 @@ func TestAdminSessionFollowsItsService(t *testing.T) {
 	job.hasEnded("token rule has changed")
 
 	job, unused := mesh.job(mesh.token()), mesh.token()
-	mesh.stored().revoke(iapmeshv1.RevokeTarget_REVOKE_TARGET_USER, "service/deploy", false)
+	mesh.storedAdmin().revoke(iapmeshv1.RevokeTarget_REVOKE_TARGET_USER, "service/deploy", false)
 	job.hasEnded("it was revoked")
 	mesh.refuses(unused, "were revoked")
 

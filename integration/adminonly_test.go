@@ -12,7 +12,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// reports returns how many warnings of apply contain a text, and the checks of doctor that contain it.
+// reports returns the number of warnings from a dry-run apply that contain text, and the doctor checks that
+// contain it.
 func (m *ciMesh) reports(text string) (warnings int, checks []*iapmeshv1.Check) {
 	m.t.Helper()
 	var applied *iapmeshv1.ApplyResponse
@@ -33,7 +34,7 @@ func (m *ciMesh) reports(text string) (warnings int, checks []*iapmeshv1.Check) 
 	return strings.Count(strings.Join(applied.Warnings, "\n"), text), checks
 }
 
-func TestAdminOnlyEndsNoticeAndKeepsLogin(t *testing.T) {
+func TestAdminOnlyClearsServiceWarningAndKeepsLoginWorking(t *testing.T) {
 	t.Parallel()
 	mesh := startCIMesh(t, "eu-west")
 	mesh.Apply("{kind: Route, name: notes, hosts: [notes.localhost], answer: {status: 200}, " +
@@ -49,6 +50,6 @@ func TestAdminOnlyEndsNoticeAndKeepsLogin(t *testing.T) {
 		"tokens: [{issuer: %q, ca: %q, claims: {ref: main}, admin_only: true}]}", mesh.platform.URL, mesh.platform.CA))
 	must.Do(t, job.write(), mesh.job(mesh.token()).write())
 	if warnings, checks := mesh.reports("administrative Service"); warnings+len(checks) > 0 {
-		t.Errorf("with admin_only: %d warnings and the checks %v", warnings, checks)
+		t.Errorf("with admin_only: got %d warnings and the doctor checks %v, want none", warnings, checks)
 	}
 }

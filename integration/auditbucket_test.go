@@ -16,7 +16,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestBucketHasTheLogAndItsOutageRefusesNoUser(t *testing.T) {
+func TestBucketStoresAuditLogAndOutageDoesNotAffectUsers(t *testing.T) {
 	t.Parallel()
 	storage := buckettest.Start(t)
 	mesh := nodetest.Start(t, "eu-west")
@@ -24,6 +24,7 @@ func TestBucketHasTheLogAndItsOutageRefusesNoUser(t *testing.T) {
 	ana := eu.SignIn("ana@example.com")
 	signIns := func() int { return len(mesh.Records(&iapmeshv1.QueryRequest{Kind: "sign_in"})) }
 	mesh.Eventually("the sign-in is stored", func() bool { return signIns() > 0 })
+
 	eu.Stop()
 	var store string
 	eu.Configure(func(c *node.Config) {
@@ -31,20 +32,21 @@ func TestBucketHasTheLogAndItsOutageRefusesNoUser(t *testing.T) {
 		c.Audit.Bucket = collect.Bucket{URL: "s3://" + buckettest.Bucket, Endpoint: storage.Endpoint,
 			AccessKeyID: node.Credential{File: storage.KeyFile}, SecretAccessKey: node.Credential{File: storage.SecretFile}}
 	})
-	// A file is closed when nobody has written to it for an hour.
+
+	// A segment is closed after an hour without writes, so the test backdates the first run's segment.
 	first, _ := filepath.Glob(filepath.Join(store, "*", "*", "*.segment"))
 	eu.Start()
 	eu.AwaitReady()
-	mesh.Eventually("the first run has left the disk", func() bool {
+	mesh.Eventually("the first run's segment is removed from the local disk", func() bool {
 		return os.IsNotExist(os.Chtimes(first[0], time.Time{}, time.Now().Add(-2*time.Hour)))
 	})
 	if packs, _ := filepath.Glob(filepath.Join(store, "archive", "*", "*", "*.parquet")); signIns() == 0 || packs != nil {
-		t.Errorf("want the sign-in from the bucket; the disk has %v", packs)
+		t.Errorf("want the sign-in record to be served from the bucket, with no local archives; local archives = %v", packs)
 	}
 
 	storage.SetDown(true)
-	mesh.Drift(31 * time.Second) // until the next listing
-	mesh.Eventually("status warns", func() bool {
+	mesh.Drift(31 * time.Second) // advance past the next bucket listing
+	mesh.Eventually("the mesh's status warns that the bucket is unavailable", func() bool {
 		return slices.ContainsFunc(mesh.Status().Warnings, func(w *iapmeshv1.Warning) bool {
 			return w.Kind == iapmeshv1.WarningKind_WARNING_KIND_AUDIT_BUCKET && w.Subject == eu.NodeID() &&
 				strings.Contains(w.Text, "bucket s3://"+buckettest.Bucket)

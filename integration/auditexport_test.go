@@ -50,7 +50,7 @@ func TestNewAggregatorWarnsUntilItExportsItsRecords(t *testing.T) {
 			return strings.Contains(string(r.Record), "/before-the-export")
 		})
 	})
-	mesh.Eventually("status warns", func() bool {
+	mesh.Eventually("the mesh's status warns that the new aggregator lacks the export", func() bool {
 		return strings.Contains(exportWarning(mesh, diag.WarnAuditExportMissing), "lacks the audit export siem")
 	})
 
@@ -59,7 +59,7 @@ func TestNewAggregatorWarnsUntilItExportsItsRecords(t *testing.T) {
 	added.Configure(exportTo(file))
 	added.Start()
 	mesh.Eventually("the earlier request is exported, and the warning is gone", func() bool {
-		eu, _ := os.ReadFile(mesh.In("eu-west").Config().Audit.Export[0].File) // if the proxy fell back to it
+		eu, _ := os.ReadFile(mesh.In("eu-west").Config().Audit.Export[0].File) // the proxy may have fallen back to this aggregator
 		us, _ := os.ReadFile(file)
 		return strings.Contains(string(eu)+string(us), "/before-the-export") &&
 			exportWarning(mesh, diag.WarnAuditExportMissing) == ""
@@ -71,7 +71,7 @@ func TestStalledExportWarnsWithoutSecretsUntilItDelivers(t *testing.T) {
 	var up atomic.Bool
 	siem := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {
 		if !up.Load() {
-			panic(http.ErrAbortHandler) // net/http quotes the URL in the client's error
+			panic(http.ErrAbortHandler) // abort the connection, because net/http then quotes the URL in the client's error
 		}
 	}))
 	t.Cleanup(siem.Close)
@@ -80,18 +80,18 @@ func TestStalledExportWarnsWithoutSecretsUntilItDelivers(t *testing.T) {
 	}, "eu-west")
 
 	var text string
-	mesh.Eventually("status warns", func() bool {
+	mesh.Eventually("the mesh's status warns that the export is stalled", func() bool {
 		if text = exportWarning(mesh, diag.WarnAuditExportStalled); text == "" {
 			mesh.Drift(5 * time.Second)
 		}
 		return strings.Contains(text, "waiting: send to "+siem.Listener.Addr().String())
 	})
 	if strings.Contains(text, "hunter2") {
-		t.Errorf("the warning quotes the URL: %s", text)
+		t.Errorf("the warning contains the secret from the export's URL, want it left out: %s", text)
 	}
 
 	up.Store(true)
-	mesh.Eventually("the warning is gone", func() bool {
+	mesh.Eventually("the warning about the stalled export is gone", func() bool {
 		return exportWarning(mesh, diag.WarnAuditExportStalled) == ""
 	})
 }
@@ -105,7 +105,8 @@ func TestStoppingAggregatorExportsItsLastRecords(t *testing.T) {
 	eu := mesh.In("eu-west")
 	ana := eu.SignIn("ana@example.com")
 
-	// On an overloaded machine, the time for draining can run out. Without draining, no attempt succeeds.
+	// Retry, because on an overloaded machine the drain can time out. If the node did not drain at all, no
+	// attempt would succeed.
 	path := "/last"
 	mesh.Eventually("a request just before the stop is exported", func() bool {
 		path += "x"
@@ -128,16 +129,19 @@ func TestFinalReportCountsUnexportedRecords(t *testing.T) {
 		}
 	}))
 	t.Cleanup(siem.Close)
+
 	mesh := nodetest.Start(t, "eu-west")
 	key := mesh.IssueKey("aggregators", func(r *iapmeshv1.IssueKeyRequest) {
 		r.Grants = []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY, iapmeshv1.Role_ROLE_AGGREGATOR}
 	})
 	us := mesh.AddNodeWith("us-east", nodetest.NodeOptions{Key: key, Roles: []string{"proxy", "aggregator"}})
 	ana := mesh.In("eu-west").SignIn("ana@example.com")
+
 	us.Stop()
 	us.Configure(func(c *node.Config) { c.Audit.Export = []export.Config{{Name: "siem", OCSF: siem.URL}} })
 
-	// A final report is sent only once, and can time out on an overloaded machine.
+	// A final report is sent only once and can time out on an overloaded machine, so each check restarts the
+	// node and is retried.
 	stopsWith := func(failure bool, want func(findings string) bool) func() bool {
 		return func() bool {
 			down.Store(false)
@@ -159,7 +163,7 @@ func TestFinalReportCountsUnexportedRecords(t *testing.T) {
 	}))
 }
 
-// removalFindings returns the codes and texts of a dry run's findings.
+// removalFindings returns the codes and texts of the findings from a dry run of revoking the node.
 func removalFindings(t *testing.T, mesh *nodetest.Mesh, r *nodetest.Region) (findings string) {
 	t.Helper()
 	req := &iapmeshv1.PreviewNodeRevocationRequest{Node: r.Config().Name}

@@ -18,13 +18,14 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestAuditLogOfYoungerNodesVerifiesAfterRestore(t *testing.T) {
+func TestAuditLogOfNodesAddedAfterSnapshotVerifiesAfterRestore(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	key := mesh.IssueKey("archive", func(r *iapmeshv1.IssueKeyRequest) {
 		r.Grants = []iapmeshv1.Role{iapmeshv1.Role_ROLE_AGGREGATOR}
 	})
 	control, archive := mesh.In("eu-west"), mesh.AddNodeWithKey(key.File, "archive", "aggregator")
+
 	client, err := mesh.Profile().Dial()
 	if err != nil {
 		t.Fatal(err)
@@ -32,6 +33,7 @@ func TestAuditLogOfYoungerNodesVerifiesAfterRestore(t *testing.T) {
 	defer client.Close()
 	client.Patience = nodetest.Patience
 	leader := rpc.Conn(func(ctx context.Context, f rpc.Func) error { return client.Call(ctx, f) })
+
 	source := func(n *iapmeshv1.Node) collect.Source {
 		return collect.Source{Node: n, Client: iapmeshv1.NewAuditServiceClient(rpc.Conn(
 			func(ctx context.Context, f rpc.Func) error { return client.CallNode(ctx, n.Id, n.Addresses.Mesh, f) }))}
@@ -67,12 +69,13 @@ func TestAuditLogOfYoungerNodesVerifiesAfterRestore(t *testing.T) {
 	control.Start()
 	mesh.Eventually("the restore is confirmed", func() bool { return mesh.TryConfirm() == nil })
 
-	// A second restore of the same snapshot also forgets the control node of the first restore.
+	// A second restore of the same snapshot also drops the control node that the first restore created.
 	founderID := control.NodeID()
-	mesh.Eventually("the archive has the confirmation", func() bool {
+	mesh.Eventually("the archive has the audit record of the restore's confirmation", func() bool {
 		return slices.ContainsFunc(archive.Records(&iapmeshv1.QueryRequest{Node: founderID, Kind: "admin"}),
 			func(r *iapmeshv1.QueryResponse) bool { return bytes.Contains(r.Record, []byte("snapshot.confirm")) })
 	})
+
 	control.Stop()
 	if err := os.RemoveAll(control.Config().DataDir); err != nil {
 		t.Fatal(err)
@@ -91,7 +94,7 @@ func TestAuditLogOfYoungerNodesVerifiesAfterRestore(t *testing.T) {
 	var proof *collect.Proof
 	mesh.Eventually("the log verifies once unknown ends are accepted", func() bool {
 		proof = prove()
-		t.Log(proof.Err)
+		t.Logf("result of verifying the audit log: %v", proof.Err)
 		for _, req := range proof.AcceptRequests("restored") {
 			resp, err := iapmeshv1.NewAuditLossServiceClient(leader).AcceptLoss(t.Context(), req)
 			if err != nil {
@@ -104,11 +107,13 @@ func TestAuditLogOfYoungerNodesVerifiesAfterRestore(t *testing.T) {
 
 	if proof.Forgotten[leftID] != "left-1" || proof.Forgotten[stoppedID] != "stopped-1" ||
 		proof.Forgotten[founderID] == "" {
-		t.Errorf("forgotten nodes: %v", proof.Forgotten)
+		t.Errorf("nodes that the restores dropped = %v, want left-1, stopped-1 and the first restore's control node",
+			proof.Forgotten)
 	}
 	for _, l := range proof.Losses {
 		if l.Node == leftID || (l.Node == stoppedID || l.Node == founderID) && l.ToRun != audit.EndOfLog {
-			t.Errorf("%s has lost %v", proof.Forgotten[l.Node], l)
+			t.Errorf("unexpected audit loss for %s: %v; want none for the node that left, and only an unknown end for the others",
+				proof.Forgotten[l.Node], l)
 		}
 	}
 }

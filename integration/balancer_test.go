@@ -58,7 +58,8 @@ func tcpBalancer(t *testing.T, node string) string {
 	return l.Addr().String()
 }
 
-// withBalancerPort is the first configuration, with the balancer's port in the issuer, and more settings.
+// withBalancerPort returns the mesh's initial configuration with the balancer's port added to the issuer,
+// and with extra lines in Settings.
 func withBalancerPort(mesh *nodetest.Mesh, balancer, settings string) string {
 	_, port, _ := net.SplitHostPort(balancer)
 	issuer := "issuer: https://" + nodetest.SignInHost
@@ -69,7 +70,7 @@ func withBalancerPort(mesh *nodetest.Mesh, balancer, settings string) string {
 func findingsAbout(t *testing.T, mesh *nodetest.Mesh, text string) (causes []string) {
 	t.Helper()
 	var checks []*iapmeshv1.Check
-	mesh.Eventually("doctor answers", func() bool {
+	mesh.Eventually("doctor returns its checks", func() bool {
 		checks = diagnose(t, mesh)
 		return len(checks) > 0
 	})
@@ -98,7 +99,7 @@ func TestDoctorFindsUntrustedHTTPBalancer(t *testing.T) {
 	awaitFinding(t, mesh, "trusted_proxies", "through "+balancer+": the load balancer at 127.0.0.1 forwards")
 
 	mesh.Apply(withBalancerPort(mesh, balancer, "trusted_proxies: [127.0.0.1/32]"))
-	mesh.Eventually("the finding is gone", func() bool { return len(findingsAbout(t, mesh, "trusted_proxies")) == 0 })
+	mesh.Eventually("doctor's finding about trusted_proxies is gone", func() bool { return len(findingsAbout(t, mesh, "trusted_proxies")) == 0 })
 }
 
 func TestDoctorFindsTCPBalancerThatHidesAddresses(t *testing.T) {
@@ -110,7 +111,7 @@ func TestDoctorFindsTCPBalancerThatHidesAddresses(t *testing.T) {
 	awaitFinding(t, mesh, "listen.proxy_protocol", "through "+balancer+": a load balancer at 127.0.0.1 hides")
 }
 
-func TestBalancerInAllowedNetworkIsAWarning(t *testing.T) {
+func TestBalancerInsideAllowedIPRangeCausesWarning(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	balancer := httpBalancer(t, mesh.In("eu-west").Config().Listen.Proxy)
@@ -126,13 +127,14 @@ func TestBalancerInAllowedNetworkIsAWarning(t *testing.T) {
 		defer resp.Body.Close()
 		return resp.StatusCode
 	}
+
 	for range 5 {
 		get("/wiki")
 	}
 	awaitWarnings(t, mesh, "rule Route/wiki: allow[0].ips matches every request that comes through 127.0.0.1")
 	awaitFinding(t, mesh, "trusted_proxies", "node eu-west-1: it gets requests with X-Forwarded-For from 127.0.0.1")
 	if status := get("/.iapmesh/client_address"); status != http.StatusNotFound {
-		t.Errorf("an anonymous request for the client address gets %d", status)
+		t.Errorf("status of an anonymous request for the client address = %d, want 404", status)
 	}
 
 	mesh.Apply(strings.Replace(mesh.Configuration(), "name: mesh\n", "name: mesh\ntrusted_proxies: [127.0.0.1/32]\n", 1) +

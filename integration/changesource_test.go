@@ -17,7 +17,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// awaitChange returns the record of the owner's change with this action.
+// awaitChange waits for the audit record of the owner's change with the given action, and returns it.
 func awaitChange(t *testing.T, mesh *nodetest.Mesh, action string) (found audit.Record) {
 	t.Helper()
 	mesh.Eventually(action+" is recorded", func() bool {
@@ -30,7 +30,7 @@ func awaitChange(t *testing.T, mesh *nodetest.Mesh, action string) (found audit.
 	return found
 }
 
-func TestRevocationWithoutLeaderKeepsItsSourceAcrossRestart(t *testing.T) {
+func TestLeaderlessRevocationKeepsSourceAddressAcrossRestart(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	home, edge := mesh.In("eu-west"), mesh.AddNodeWith("edge", nodetest.NodeOptions{From: "127.0.0.2"})
@@ -43,7 +43,8 @@ func TestRevocationWithoutLeaderKeepsItsSourceAcrossRestart(t *testing.T) {
 	home.Start()
 
 	if r := awaitChange(t, mesh, "revoke.user"); r.SourceIP != "127.0.0.1" || r.Detail["signed_at"] == "" {
-		t.Errorf("want the administrator's address, got %+v", r)
+		t.Errorf("audit record of the revocation = %+v, want the administrator's address 127.0.0.1 and a signed_at detail",
+			r)
 	}
 }
 
@@ -51,7 +52,7 @@ func TestRevocationRecordsNameTheUser(t *testing.T) {
 	t.Parallel()
 	const email = "ana@example.com"
 	mesh := startSSOMesh(t, "eu-west")
-	owner, ana := mesh.stored(), mesh.home.SignIn(email)
+	owner, ana := mesh.storedAdmin(), mesh.home.SignIn(email)
 	mesh.Eventually("the leader has the sign-in", func() bool { return len(mesh.SignedIn()) > 0 })
 
 	list := iapmeshv1.SessionServiceClient.ListSessions
@@ -64,21 +65,22 @@ func TestRevocationRecordsNameTheUser(t *testing.T) {
 		"revoke.session": "user", "revoke.user": "value", "revocation.lift": "value",
 	} {
 		if d := awaitChange(t, mesh.Mesh, action).Detail; d["email"] != email || d[subjectIn] != ana.Subject {
-			t.Errorf("%s has the details %v", action, d)
+			t.Errorf("details of the audit record for %s = %v, want the user's email and subject", action, d)
 		}
 	}
 }
 
-// Only control nodes may write records of the kind admin, and every mesh of a test fails on a forged record.
+// An aggregator must record its refusals with the kind "refusals", because only control nodes may write
+// records of the kind "admin". Every test mesh fails its test if it sees such a forged record.
 func TestAggregatorRecordsItsOwnRefusals(t *testing.T) {
 	t.Parallel()
 	mesh := startSSOMesh(t, "eu-west")
 	mesh.UseKey("logs", iapmeshv1.Role_ROLE_AGGREGATOR)
 	logs := mesh.AddNode("logs", "aggregator")
 	logs.AwaitReport()
-	mesh.nameEditors("shop", "email:dev/mallory@example.com")
+	mesh.setZoneEditors("shop", "email:dev/mallory@example.com")
 	editor := mesh.login("mallory@example.com")
-	mesh.nameEditors("wiki") // waits until all nodes know the session
+	mesh.setZoneEditors("wiki") // waits until all nodes know the session
 
 	err := editor.client.CallNode(t.Context(), logs.NodeID(), logs.API(),
 		func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
@@ -86,12 +88,12 @@ func TestAggregatorRecordsItsOwnRefusals(t *testing.T) {
 			return err
 		})
 	if !fault.Is(err, fault.Denied) {
-		t.Fatalf("an editor reads the audit log: %v", err)
+		t.Fatalf("Summarize called by a zone editor: got error %v, want Denied", err)
 	}
 
 	got := scenario.RefusalsUntil(t, mesh.Mesh, editor.Name, scenario.IsCall("AuditService/Summarize"))
 	if len(got) != 1 || got[0].Kind != audit.KindRefusals || got[0].Refusals.Count != 1 ||
 		got[0].SourceIP != "127.0.0.1" {
-		t.Errorf("want one refusal, got %+v", got)
+		t.Errorf("the editor's refusal records = %+v, want one record that counts one refusal from 127.0.0.1", got)
 	}
 }

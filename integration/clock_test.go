@@ -11,9 +11,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// A leader whose clock is wrong lets another node lead. It says that it is not ready and why, and no session
-// ends by it.
-func TestALeaderWithAWrongClockGivesUp(t *testing.T) {
+// A leader whose clock is wrong steps down, and reports that it is unready because of its clock. No session
+// may end because of the wrong clock.
+func TestLeaderWithWrongClockStepsDown(t *testing.T) {
 	t.Parallel()
 	for name, off := range map[string]time.Duration{"ahead": 30 * time.Hour, "behind": -3 * time.Hour} {
 		t.Run(name, func(t *testing.T) {
@@ -26,17 +26,17 @@ func TestALeaderWithAWrongClockGivesUp(t *testing.T) {
 
 			wrong.Drift(off)
 
-			mesh.Eventually("another node leads, and says whose clock is wrong", func() bool {
+			mesh.Eventually("another node leads and warns about the former leader's clock", func() bool {
 				status, err := mesh.TryStatus()
 				return err == nil && slices.ContainsFunc(status.Warnings, func(a *iapmeshv1.Warning) bool {
 					return a.Kind == iapmeshv1.WarningKind_WARNING_KIND_CLOCK && a.Subject == wrong.NodeID()
 				})
 			})
 			if leader := mesh.Leader(); leader == wrong {
-				t.Errorf("%s still leads", wrong.Name)
+				t.Errorf("%s is still the leader despite its wrong clock, want another node", wrong.Name)
 			}
-			mesh.Eventually("it is not ready", func() bool { return strings.Contains(wrong.Unready(), "clock") })
-			ana.Get(wrong, nodetest.EchoHost, "/whoami") // it may refuse them, and must not sign them out
+			mesh.Eventually("the former leader is unready because of its clock", func() bool { return strings.Contains(wrong.Unready(), "clock") })
+			ana.Get(wrong, nodetest.EchoHost, "/whoami") // the node may refuse the request, but must not sign Ana out
 
 			wrong.Drift(-off)
 

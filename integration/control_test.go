@@ -8,33 +8,37 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestTheLeadIsHandedOver(t *testing.T) {
+func TestLeadershipTransferIsAuditedAndSkipsQuarantinedNodes(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
-	mesh.Eventually("the leader is not quarantined", func() bool {
+	mesh.Eventually("quarantining the leader is refused", func() bool {
 		r := mesh.Leader()
 		_, err := r.TryQuarantine()
-		if err == nil { // it led no more
+		if err == nil { // the node had just lost the leadership, so undo and retry
 			r.Release()
 			mesh.AwaitVoters()
 		}
 		return nodetest.RefusedAsLeader(err)
 	})
-	// The lead may move by itself, also from whoever was just asked: then it is handed over from where it is.
+
+	// An election can move the leadership at any time, even right after a transfer, so each attempt starts
+	// from the current leader.
 	var first *nodetest.Region
 	var from, to string
-	mesh.Eventually("the lead is handed over", func() bool {
+	mesh.Eventually("the leadership is transferred to a follower", func() bool {
 		first = mesh.Leader()
 		second := mesh.Follower()
 		from, to = first.NodeID(), second.NodeID()
 		resp, err := mesh.TryTransferLeadership(second.Config().Name)
 		return err == nil && resp.From == from && resp.Leader == to && mesh.Leader() == second
 	})
-	mesh.Eventually("to whom leads already nothing is handed", func() bool {
+
+	mesh.Eventually("a transfer to the current leader succeeds without a change", func() bool {
 		again, err := mesh.TryTransferLeadership(to)
 		return err == nil && again.Leader == to && again.From == to
 	})
-	mesh.Eventually("the record", func() bool {
+
+	mesh.Eventually("the audit log has the record of the transfer", func() bool {
 		for _, r := range mesh.Records(&iapmeshv1.QueryRequest{Kind: "admin"}) {
 			record, err := audit.Decode(r.Record)
 			if err != nil {
@@ -47,18 +51,20 @@ func TestTheLeadIsHandedOver(t *testing.T) {
 		}
 		return false
 	})
-	mesh.AwaitVoters() // the new leader has heard everybody
-	mesh.Eventually("whoever led before is quarantined", func() bool {
+
+	mesh.AwaitVoters() // wait until the new leader has heard from all voters
+	mesh.Eventually("the former leader is quarantined", func() bool {
 		_, err := first.TryQuarantine()
 		if nodetest.RefusedAsLeader(err) {
-			_, _ = mesh.TryTransferLeadership(to) // it has come to lead again
+			_, _ = mesh.TryTransferLeadership(to) // the former leader was elected again
 		} else if err != nil {
 			t.Fatal(err)
 		}
 		return err == nil
 	})
-	// Whoever is left takes over from the second, unnamed; the quarantined one does not.
-	mesh.Eventually("the third leads", func() bool {
+
+	// A transfer without a target must pick the third node, and never the quarantined one.
+	mesh.Eventually("the third node leads", func() bool {
 		resp, err := mesh.TryTransferLeadership("")
 		return err == nil && resp.Leader != to && resp.Leader != from
 	})

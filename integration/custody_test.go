@@ -20,26 +20,27 @@ const (
 	retired = iapmeshv1.AuthorityState_AUTHORITY_STATE_RETIRED
 )
 
-// The profile by which the test calls the mesh is that of its creation throughout: it knows the first root
-// alone.
-func TestTheCARotatesWhileTheMeshServes(t *testing.T) {
+// The test keeps using the profile from the mesh's creation, which trusts only the first root CA.
+func TestCARotatesWhileMeshServes(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	edge := mesh.AddNode("edge", "proxy")
 	ana := mesh.In("eu-west").SignIn("ana@example.com")
 	edge.EventuallyServes(ana)
+
 	edge.Stop()
 	mesh.OutlastSilence()
+
 	pins := [][32]byte{mesh.BootstrapPin()}
 	var next *iapmeshv1.AuthorityStatus
 	for n := range 2 {
 		serial := mesh.RotateAuthority()
-		mesh.Eventually("the next authority issues", func() bool {
+		mesh.Eventually("the new CA is active and the previous one is retired", func() bool {
 			for _, region := range mesh.Regions()[:3] {
-				region.Serves(ana, http.StatusOK) // at each step
+				region.Serves(ana, http.StatusOK) // users must be served at every step of the rotation
 				for i, pin := range pins {
-					if _, err := presents(mesh, region, pin); err != nil {
-						t.Fatalf("rotation %d: a joiner that pins root %d: %v", n, i, err)
+					if _, err := dialPinned(mesh, region, pin); err != nil {
+						t.Fatalf("rotation %d: a joining node that pins root %d cannot connect: %v", n, i, err)
 					}
 				}
 			}
@@ -47,20 +48,22 @@ func TestTheCARotatesWhileTheMeshServes(t *testing.T) {
 			i := slices.IndexFunc(all, func(a *iapmeshv1.AuthorityStatus) bool { return a.Authority.Serial == serial })
 			switch {
 			case i < 1:
-				return false // of a leader that is new, and whose view is behind
+				return false // a newly elected leader's view may not have the new CA yet
 			case i != len(all)-1:
-				t.Fatalf("the newest is %s", all[len(all)-1].Authority.Serial)
+				t.Fatalf("serial of the newest CA = %s, want the serial that the rotation returned",
+					all[len(all)-1].Authority.Serial)
 			}
 			next = all[i]
 			return next.Authority.State == active && all[i-1].Authority.State == retired
 		})
+
 		pins = append(pins, [32]byte(next.Pin))
-		mesh.Eventually("every node has a certificate of it, and is known by any root", func() bool {
+		mesh.Eventually("every node has a certificate from the new CA that verifies against every root", func() bool {
 			for _, region := range mesh.Regions()[:3] {
 				for i, pin := range pins {
-					leaf, err := presents(mesh, region, pin)
+					leaf, err := dialPinned(mesh, region, pin)
 					if err != nil {
-						t.Fatalf("rotation %d: a joiner that pins root %d: %v", n, i, err)
+						t.Fatalf("rotation %d: a joining node that pins root %d cannot connect: %v", n, i, err)
 					}
 					if !slices.Equal(leaf.AuthorityKeyId, issuerKeyID(t, next)) {
 						return false
@@ -70,33 +73,35 @@ func TestTheCARotatesWhileTheMeshServes(t *testing.T) {
 			return true
 		})
 	}
+
 	old := mesh.AddNode("old-pin", "proxy")
 	old.Serves(ana, http.StatusOK)
 	mesh.AddNodeWithKeyText(issueKey(t, mesh, "after", pins[2]), "new-pin", "proxy").Serves(ana, http.StatusOK)
 
-	edge.Start() // it was off all the while, and knows the first root alone
+	edge.Start() // this proxy was off during both rotations, and trusts only the first root
 	edge.AwaitReady()
 	edge.Serves(ana, http.StatusOK)
-	mesh.Eventually("the follower has a certificate of the newest", func() bool {
-		leaf, err := presents(mesh, edge, pins[2])
+	mesh.Eventually("the restarted proxy has a certificate from the newest CA", func() bool {
+		leaf, err := dialPinned(mesh, edge, pins[2])
 		return err == nil && slices.Equal(leaf.AuthorityKeyId, issuerKeyID(t, next))
 	})
+
 	leader := mesh.Leader()
-	leader.Stop() // what the others know by now, they know without it
+	leader.Stop() // after a restart, the leader must still verify against every root
 	leader.Start()
 	leader.AwaitReady()
 	for i, pin := range pins {
-		if _, err := presents(mesh, leader, pin); err != nil {
-			t.Errorf("after a restart, a joiner that pins root %d: %v", i, err)
+		if _, err := dialPinned(mesh, leader, pin); err != nil {
+			t.Errorf("after the leader's restart, a joining node that pins root %d cannot connect: %v", i, err)
 		}
 	}
 	leader.Serves(ana, http.StatusOK)
 }
 
-func TestTheGossipKeyIsReplacedAndNobodyIsTakenForDead(t *testing.T) {
+func TestGossipKeyRotationKeepsAllMembersAlive(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
-	count := func(members []string) (alive int) {
+	countAlive := func(members []string) (alive int) {
 		for _, m := range members {
 			if strings.HasSuffix(m, " alive") {
 				alive++
@@ -104,17 +109,19 @@ func TestTheGossipKeyIsReplacedAndNobodyIsTakenForDead(t *testing.T) {
 		}
 		return alive
 	}
-	mesh.Eventually("everybody knows all", func() bool {
-		// Itself in its region, three between regions.
+
+	mesh.Eventually("every node sees all gossip members alive", func() bool {
+		// Each node sees four members: itself in its region's pool, and three nodes in the pool between regions.
 		return !slices.ContainsFunc(mesh.Regions(),
-			func(r *nodetest.Region) bool { return count(r.Members()) != 4 })
+			func(r *nodetest.Region) bool { return countAlive(r.Members()) != 4 })
 	})
+
 	for range 2 {
 		before := mesh.RotateGossipKey()
 		mesh.Eventually("the gossip key is replaced", func() bool {
 			for _, region := range mesh.Regions() {
-				if members := region.Members(); count(members) != 4 || len(members) != 4 {
-					t.Fatalf("%s sees %v", region.Name, members)
+				if members := region.Members(); countAlive(members) != 4 || len(members) != 4 {
+					t.Fatalf("gossip members at %s during the rotation = %v, want 4, all alive", region.Name, members)
 				}
 			}
 			ring := mesh.GossipRing()
@@ -122,9 +129,10 @@ func TestTheGossipKeyIsReplacedAndNobodyIsTakenForDead(t *testing.T) {
 				ring.BegunAt.AsTime().After(before)
 		})
 	}
+
 	late := mesh.AddNode("late", "control", "proxy")
-	mesh.Eventually("a node that joins finds the others by the new key",
-		func() bool { return count(late.Members()) == 5 })
+	mesh.Eventually("a node that joins with the new gossip key sees all members",
+		func() bool { return countAlive(late.Members()) == 5 })
 }
 
 func issuerKeyID(t *testing.T, a *iapmeshv1.AuthorityStatus) []byte {
@@ -136,7 +144,7 @@ func issuerKeyID(t *testing.T, a *iapmeshv1.AuthorityStatus) []byte {
 	return cert.SubjectKeyId
 }
 
-// issueKey issues a provisioning key for proxies that pins a root, and returns it as it is written.
+// issueKey issues a provisioning key for proxies that pins the given root CA, and returns the key's text.
 func issueKey(t *testing.T, mesh *nodetest.Mesh, name string, pin [32]byte) string {
 	t.Helper()
 	secret, err := keyring.GenerateKey(pin, nil)
@@ -147,9 +155,10 @@ func issueKey(t *testing.T, mesh *nodetest.Mesh, name string, pin [32]byte) stri
 	return secret.String()
 }
 
-// presents connects as a joiner does who knows nothing but a root's pin, and returns the certificate that the
-// node proves itself by. It comes again while nobody answers: a handshake takes ten seconds at most.
-func presents(mesh *nodetest.Mesh, r *nodetest.Region, pin [32]byte) (leaf *x509.Certificate, err error) {
+// dialPinned connects to a node as a joining node would, trusting only the root CA with the given pin, and
+// returns the node's certificate. It retries while the node is unavailable, because a handshake times out
+// after ten seconds.
+func dialPinned(mesh *nodetest.Mesh, r *nodetest.Region, pin [32]byte) (leaf *x509.Certificate, err error) {
 	mesh.Eventually(r.Name+" answers", func() bool {
 		var conn *peer.Conn
 		if conn, err = (peer.Pinned{Pin: pin, AnyNode: true}).Dial(context.Background(), r.API()); err == nil {

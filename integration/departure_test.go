@@ -13,12 +13,14 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestASignInSurvivesADepartureButNoRevocation(t *testing.T) {
+func TestPendingSignInSurvivesNodeRemovalButNotRevocation(t *testing.T) {
 	t.Parallel()
 	const ana = "ana@example.com"
 	mesh := nodetest.Start(t, "eu-west")
 	edge, unused := mesh.AddNode("edge", "proxy"), mesh.AddNode("unused", "proxy")
-	// The rotation comes now, and not after an hour.
+
+	// rotate forces the rotation of the proxies' recipient group, which would otherwise happen an hour after a
+	// removal.
 	rotate := func() {
 		var resp *iapmeshv1.RotateRecipientGroupResponse
 		if err := mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, opts ...grpc.CallOption) (err error) {
@@ -30,11 +32,12 @@ func TestASignInSurvivesADepartureButNoRevocation(t *testing.T) {
 		}
 		mesh.AwaitRollout(resp.Rollout)
 	}
+
 	openForm := func() (submit func() int) {
 		browser := mesh.Browser()
 		var page *http.Response
 		var forms []dev.Form
-		mesh.Eventually("the password form", func() bool {
+		mesh.Eventually("the identity provider shows its password form", func() bool {
 			var err error
 			if page, err = browser.Get(t.Context(), edge.URL(nodetest.EchoHost, "/whoami")); err == nil {
 				forms, _ = dev.Forms(page)
@@ -50,15 +53,17 @@ func TestASignInSurvivesADepartureButNoRevocation(t *testing.T) {
 			return arrived.StatusCode
 		}
 	}
+
 	first, second := openForm(), openForm()
 	unused.Stop()
 	unused.Remove()
 	rotate()
 	if got := first(); got != http.StatusOK {
-		t.Errorf("after a departure, the sign-in ends with %d", got)
+		t.Errorf("status of a sign-in that began before a proxy was removed = %d, want 200", got)
 	}
+
 	mesh.RevokeNode("unused-1")
 	if got := second(); got != http.StatusBadRequest {
-		t.Errorf("after the revocation of the proxy that left, the sign-in ends with %d", got)
+		t.Errorf("status of a sign-in that began before the removed proxy was revoked = %d, want 400", got)
 	}
 }

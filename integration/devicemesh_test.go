@@ -20,16 +20,17 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-// deviceMesh has the authorities laptops and phones, and these paths of nodetest.EchoHost:
+// deviceMesh is a mesh with the device authorities "laptops" and "phones". nodetest.EchoHost has these
+// paths:
 //
-//	/whoami   for everybody
-//	/managed  from a laptop
-//	/both     from a laptop, with a fresh second factor
-//	/mcp      an MCP server, from a laptop
+//	/whoami   open to every user
+//	/managed  requires a laptop
+//	/both     requires a laptop and recent MFA
+//	/mcp      an MCP server that requires a laptop
 type deviceMesh struct {
 	*nodetest.Mesh
 	t               *testing.T
-	home            *nodetest.Region // where device_url leads
+	home            *nodetest.Region // the region that device_url points to
 	laptops, phones *mdm.CA
 	app             string
 }
@@ -56,7 +57,8 @@ func newMDM(t *testing.T, name string) *mdm.CA {
 	return ca
 }
 
-// trust applies the configuration, with this CA and these further fields for laptops.
+// trust applies the mesh's configuration, with the given CA and extra YAML fields for the device authority
+// "laptops".
 func (m *deviceMesh) trust(laptops *mdm.CA, fields string) {
 	m.t.Helper()
 	config := m.home.DeviceSettings() + fmt.Sprintf("---\n{kind: DeviceAuthority, name: laptops, ca: %q, %s}\n"+
@@ -86,12 +88,12 @@ func (m *deviceMesh) issue(ca *mdm.CA, name string, change ...func(*x509.Certifi
 	return &c
 }
 
-// computer is a browser of ana, which shows its certificate to every server that asks.
+// computer is Ana's browser. It presents its device certificate to every server that requests one.
 type computer struct {
 	*dev.Browser
 	mesh    *deviceMesh
-	prompts atomic.Int32 // how often a server has asked
-	stopAt  string       // it follows no redirect to an address with this text
+	prompts atomic.Int32 // how many times a server has requested a client certificate
+	stopAt  string       // if set, redirects to URLs that contain this text are not followed
 }
 
 func (m *deviceMesh) computer(certificate *tls.Certificate) *computer {
@@ -105,6 +107,7 @@ func (m *deviceMesh) computer(certificate *tls.Certificate) *computer {
 		}
 		return certificate, nil
 	}
+
 	rules := c.Client.CheckRedirect
 	c.Client.CheckRedirect = func(r *http.Request, via []*http.Request) error {
 		if c.stopAt != "" && strings.Contains(r.URL.String(), c.stopAt) {
@@ -115,20 +118,20 @@ func (m *deviceMesh) computer(certificate *tls.Certificate) *computer {
 	return c
 }
 
-// shown is a page that a computer has reached.
-type shown struct {
+// loadedPage is an HTTP response with the text of its body.
+type loadedPage struct {
 	*http.Response
 	text string
 }
 
-// open goes to an address, and signs ana in if it is asked to. It tries again while a node cannot answer yet.
-func (c *computer) open(address string) (page shown) {
+// open visits a URL, and signs Ana in if necessary. It retries while the node is not yet able to respond.
+func (c *computer) open(address string) (page loadedPage) {
 	c.mesh.t.Helper()
 	c.mesh.Eventually("an answer from "+address, func() bool {
 		const user = "ana@example.com"
 		resp, err := c.SignIn(c.mesh.t.Context(), address, user, c.mesh.Password(user))
 		if err != nil {
-			c.mesh.t.Log(err)
+			c.mesh.t.Logf("sign-in attempt failed, retrying: %v", err)
 			return false
 		}
 		page = readPage(resp)
@@ -137,29 +140,30 @@ func (c *computer) open(address string) (page shown) {
 	return page
 }
 
-func readPage(resp *http.Response) shown {
-	text, _ := io.ReadAll(resp.Body) // it is in memory
+func readPage(resp *http.Response) loadedPage {
+	text, _ := io.ReadAll(resp.Body) // cannot fail, because the body is already in memory
 	resp.Body = io.NopCloser(strings.NewReader(string(text)))
 	_, words, _ := strings.Cut(string(text), "</style>")
 	if words == "" {
 		words = string(text)
 	}
-	return shown{resp, html.UnescapeString(words)}
+	return loadedPage{resp, html.UnescapeString(words)}
 }
 
-func (c *computer) visit(path string) shown {
+func (c *computer) visit(path string) loadedPage {
 	c.mesh.t.Helper()
 	return c.open(c.mesh.home.URL(nodetest.EchoHost, path))
 }
 
 var confirmLink = regexp.MustCompile(`href="([^"]*)">Verify your identity`)
 
-// confirm presses the button of a step-up.
-func (c *computer) confirm(page shown) shown {
+// confirm follows the "Verify your identity" link on a step-up page.
+func (c *computer) confirm(page loadedPage) loadedPage {
 	c.mesh.t.Helper()
 	link := confirmLink.FindStringSubmatch(page.text)
 	if link == nil {
-		c.mesh.t.Fatalf("%s at %s has no button: %s", page.Status, page.Request.URL, page.text)
+		c.mesh.t.Fatalf("the page (%s at %s) has no \"Verify your identity\" link: %s",
+			page.Status, page.Request.URL, page.text)
 	}
 	to, err := page.Request.URL.Parse(link[1])
 	if err != nil {
@@ -168,29 +172,33 @@ func (c *computer) confirm(page shown) shown {
 	return c.open(to.String())
 }
 
-// until goes to an address, and returns the first one with this text to which it is redirected.
-func (c *computer) until(text, address string) string {
+// followUntil visits address, and returns the first redirect target that contains text, without following
+// it.
+func (c *computer) followUntil(text, address string) string {
 	c.mesh.t.Helper()
 	c.stopAt = text
 	defer func() { c.stopAt = "" }()
 	page := c.open(address)
 	to, err := page.Location()
 	if err != nil {
-		c.mesh.t.Fatalf("%s does not lead to %s: %s: %s", address, text, page.Status, page.text)
+		c.mesh.t.Fatalf("%s does not redirect to a URL that contains %q; got %s: %s", address, text, page.Status, page.text)
 	}
 	return to.String()
 }
 
-// submit sends the form of a page. It follows no redirect to a program.
-func (c *computer) submit(page shown, fields map[string]string) (answer shown, sent dev.Form) {
+// submit submits the only form on a page. It does not follow a redirect that delivers a code to a client
+// program.
+func (c *computer) submit(page loadedPage, fields map[string]string) (answer loadedPage, sent dev.Form) {
 	c.mesh.t.Helper()
 	forms, err := dev.Forms(page.Response)
 	if err != nil || len(forms) != 1 {
-		c.mesh.t.Fatalf("%s: %d forms: %v: %s", page.Request.URL, len(forms), err, page.text)
+		c.mesh.t.Fatalf("the page %s has %d forms, want exactly one (error: %v): %s",
+			page.Request.URL, len(forms), err, page.text)
 	}
+
 	c.stopAt = "code="
 	defer func() { c.stopAt = "" }()
-	c.mesh.Eventually("the form is taken", func() bool {
+	c.mesh.Eventually("the form is submitted without a server error", func() bool {
 		resp, err := c.Submit(c.mesh.t.Context(), page.Response, forms[0], fields)
 		if err != nil {
 			return false
@@ -201,7 +209,7 @@ func (c *computer) submit(page shown, fields map[string]string) (answer shown, s
 	return answer, forms[0]
 }
 
-func (m *deviceMesh) wants(what string, page shown, status int, text string) {
+func (m *deviceMesh) wantPage(what string, page loadedPage, status int, text string) {
 	m.t.Helper()
 	if page.StatusCode != status || !strings.Contains(page.text, text) {
 		m.t.Errorf("%s: want %d with %q, got %s at %s: %s", what, status, text, page.Status, page.Request.URL.Path,
@@ -209,7 +217,7 @@ func (m *deviceMesh) wants(what string, page shown, status int, text string) {
 	}
 }
 
-// post sends the form of a program, and decodes the answer if it is a yes.
+// post sends a form as a CLI would, and decodes the JSON response if its status is 200.
 func (m *deviceMesh) post(host, path string, form url.Values, into *map[string]string) (status int) {
 	m.t.Helper()
 	program := &mcpClient{t: m.t, mesh: m.Mesh}
@@ -217,7 +225,7 @@ func (m *deviceMesh) post(host, path string, form url.Values, into *map[string]s
 		"Content-Type", "application/x-www-form-urlencoded")
 	if resp.StatusCode == http.StatusOK {
 		if err := json.Unmarshal([]byte(text), into); err != nil {
-			m.t.Fatalf("%s: %v", text, err)
+			m.t.Fatalf("decode the response %q: %v", text, err)
 		}
 	}
 	return resp.StatusCode

@@ -29,20 +29,21 @@ func diagnose(t *testing.T, mesh *nodetest.Mesh) (checks []*iapmeshv1.Check) {
 		checks = resp.GetChecks()
 		return err
 	}); err != nil {
-		t.Log(err)
+		t.Logf("Diagnose failed: %v", err)
 	}
 	return checks
 }
 
-func TestAProxyThatDialsOutServesItsRegion(t *testing.T) {
+func TestDialOutProxyServesItsRegion(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	eu, us := mesh.In("eu-west"), mesh.AddNode("us-east", "proxy")
 	plant := mesh.AddNodeWith("plant", nodetest.NodeOptions{DialOut: true})
 	if used := mesh.Status().Compatibility.String(); !strings.Contains(used, "dial-out") {
-		t.Errorf("the feature is not in use: %s", used)
+		t.Errorf("compatibility status = %s, want it to list the feature dial-out", used)
 	}
-	connects := func(nodes uint32) {
+
+	awaitConnections := func(nodes uint32) {
 		t.Helper()
 		mesh.Eventually(fmt.Sprintf("it is connected to %d nodes", nodes), func() bool {
 			return slices.ContainsFunc(mesh.Status().Nodes, func(n *iapmeshv1.NodeStatus) bool {
@@ -50,24 +51,28 @@ func TestAProxyThatDialsOutServesItsRegion(t *testing.T) {
 			})
 		})
 	}
-	connects(1) // us-east has no route that leads there
-	onlyIn(mesh, "plant")
-	connects(2)
+
+	awaitConnections(1) // us-east has no route to the plant yet
+	pinUpstreamsToRegion(mesh, "plant")
+	awaitConnections(2)
+
 	ana := eu.SignIn("ana@example.com")
 	for _, region := range []*nodetest.Region{eu, us} {
 		if echo := region.EventuallyServes(ana); echo.ServedBy != "plant" {
-			t.Errorf("%s: a node of region %q has connected to the application", region.Name, echo.ServedBy)
+			t.Errorf("request through %s reached the application from region %q, want \"plant\"", region.Name, echo.ServedBy)
 		}
 	}
-	mesh.Eventually("it has decided again", func() bool {
+
+	mesh.Eventually("the dial-out proxy has recorded its own decision for the forwarded request", func() bool {
 		return slices.ContainsFunc(mesh.Records(&iapmeshv1.QueryRequest{User: ana.Subject, Kind: "decision"}),
 			func(r *iapmeshv1.QueryResponse) bool {
 				d := scenario.Decode(t, r)
 				return d.Region == "plant" && d.Detail["from_node"] == "us-east-1"
 			})
 	})
+
 	awaitWarnings(t, mesh)
-	mesh.Eventually("doctor has checked the upstream from there, and the connections", func() bool {
+	mesh.Eventually("doctor has checked the upstream and the connections from the dial-out proxy", func() bool {
 		var ok []string
 		for _, c := range diagnose(t, mesh) {
 			if slices.Contains(c.Nodes, "plant/plant-1") && c.Result == iapmeshv1.CheckResult_CHECK_RESULT_OK {
@@ -78,36 +83,37 @@ func TestAProxyThatDialsOutServesItsRegion(t *testing.T) {
 			slices.ContainsFunc(ok, func(o string) bool { return strings.HasPrefix(o, "upstream http://") })
 	})
 
-	us.Stop() // it comes back at an address where no node answers
+	us.Stop() // restart us-east with an advertised address at which no node answers
 	us.Configure(func(c *node.Config) {
 		c.Listen.Mesh, c.Advertise.Mesh = "127.0.0.1:0", mesh.Serve(http.NotFoundHandler()).Listener.Addr().String()
 	})
 	us.Start()
 	us.AwaitReport()
-	us.EventuallyServes(ana) // through eu-west
+	us.EventuallyServes(ana) // the request is relayed through eu-west
 
 	stream := eu.Stream(ana)
 	mesh.RevokeNode("plant-1")
 	select {
 	case <-stream:
 	case <-time.After(nodetest.Patience):
-		t.Error("the stream goes on after the revocation of the proxy")
+		t.Error("the stream stays open after the dial-out proxy was revoked, want it closed")
 	}
 	_ = plant.AwaitEnd()
 	if status := ana.Poll(eu, nodetest.EchoHost, "/"); status != http.StatusBadGateway {
-		t.Errorf("after the revocation: %d", status)
+		t.Errorf("status after the dial-out proxy was revoked = %d, want 502", status)
 	}
 }
 
-// BenchmarkBehindNAT compares requests that pass through a proxy of another region with those that pass through
-// one that dials out. It reports the CPU time of the whole process, without that of client and application.
-// There is no real NAT. Budget: a ratio of 1.1.
+// BenchmarkBehindNAT compares requests that pass through an ordinary proxy in another region with requests
+// that pass through a dial-out proxy. It reports the CPU time of the whole process, minus the CPU time of
+// the client and the application. There is no real NAT. The budget is a ratio of 1.1.
 func BenchmarkBehindNAT(b *testing.B) {
 	const users, rounds = 32, 10
 	mesh := nodetest.Start(b, "eu-west")
 	eu := mesh.In("eu-west")
 	mesh.AddNode("hop", "proxy")
 	mesh.AddNodeWith("nat", nodetest.NodeOptions{DialOut: true})
+
 	app := http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { _, _ = io.WriteString(w, "hello") })
 	plain, secure := httptest.NewServer(app), mesh.Serve(app)
 	defer plain.Close()
@@ -118,6 +124,7 @@ func BenchmarkBehindNAT(b *testing.B) {
 		urls[region] = eu.URL(nodetest.EchoHost, "/"+region)
 	}
 	mesh.Apply(config)
+
 	ana := eu.SignIn("ana@example.com")
 	clients := map[string]*http.Client{}
 	for name, address := range map[string]string{"direct": secure.Listener.Addr().String(),
@@ -126,13 +133,15 @@ func BenchmarkBehindNAT(b *testing.B) {
 			return new(net.Dialer).DialContext(ctx, "tcp", address)
 		})
 	}
+
 	cpu := func() float64 {
 		var u syscall.Rusage
 		_ = syscall.Getrusage(syscall.RUSAGE_SELF, &u)
 		return float64(u.Utime.Nano()+u.Stime.Nano()) / 1000
 	}
+
 	each, spent := max(b.N, 2000)/users, map[string][]float64{}
-	for range rounds + 1 { // the first makes the connections
+	for range rounds + 1 { // the first round only establishes the connections
 		for _, name := range []string{"direct", "hop", "nat"} {
 			before := cpu()
 			var running sync.WaitGroup
@@ -141,7 +150,7 @@ func BenchmarkBehindNAT(b *testing.B) {
 					for range each {
 						res, err := clients[name].Get(urls[name])
 						if err != nil || res.StatusCode != http.StatusOK {
-							b.Errorf("%s: %v, %v", name, res, err)
+							b.Errorf("request on the %s path: got response %v and error %v, want 200", name, res, err)
 							return
 						}
 						_, _ = io.Copy(io.Discard, res.Body)
@@ -153,6 +162,7 @@ func BenchmarkBehindNAT(b *testing.B) {
 			spent[name] = append(spent[name], (cpu()-before)/float64(each*users))
 		}
 	}
+
 	median := func(name string) float64 { return slices.Sorted(slices.Values(spent[name][1:]))[rounds/2] }
 	hop, nat := median("hop")-median("direct"), median("nat")-median("direct")
 	b.ReportMetric(hop, "hop-cpu-µs")

@@ -16,7 +16,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func hangs(r *nodetest.Region, folder string) string {
+func stalledDiskText(r *nodetest.Region, folder string) string {
 	return "the disk holding " + filepath.Join(r.DataDir(), folder) + " is stalled"
 }
 
@@ -29,7 +29,8 @@ func awaitWarning(mesh *nodetest.Mesh, of *nodetest.Region, text string) {
 	})
 }
 
-// transferTo is for a busy machine, on which another node may have been elected meanwhile.
+// transferTo makes r the leader. It retries, because on a busy machine another node may be elected in the
+// meantime.
 func transferTo(mesh *nodetest.Mesh, r *nodetest.Region) {
 	mesh.Eventually(r.Name+" leads", func() bool {
 		_, err := mesh.TryTransferLeadership(r.Config().Name)
@@ -44,7 +45,7 @@ func awaitAnotherLeader(mesh *nodetest.Mesh, oldID string) {
 	})
 }
 
-func TestALeaderWhoseDiskHangsIsReplacedAndEnds(t *testing.T) {
+func TestLeaderWithStalledDiskIsReplacedAndCanStop(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu", "us", "ap")
 	old := mesh.Leader()
@@ -53,28 +54,29 @@ func TestALeaderWhoseDiskHangsIsReplacedAndEnds(t *testing.T) {
 
 	transferTo(mesh, old)
 	old.HangDisk()
-	mesh.RevokeWithoutWaiting(bob) // the write to the log does not return, and the client asks the next leader
+	mesh.RevokeWithoutWaiting(bob) // the leader's write to its Raft log hangs, so the client retries with the next leader
 	awaitAnotherLeader(mesh, oldID)
 	other.EventuallyRefuses(bob)
 
 	if err := old.StopWithHangingDisk(); err == nil || !strings.Contains(err.Error(), old.DataDir()) {
-		t.Errorf("the node ended with %v; want an error that names its disk", err)
+		t.Errorf("the node with the stalled disk exited with %v, want an error that names its data directory", err)
 	}
+
 	listen := old.Config().Listen
 	for _, address := range []string{listen.Mesh, listen.Proxy, listen.Gossip, listen.Ops} {
 		if c, err := net.Dial("tcp", address); err == nil {
 			c.Close()
-			t.Errorf("%s is still open", address)
+			t.Errorf("the listener %s still accepts connections after the node stopped", address)
 		}
 	}
 }
 
-func TestALeaderWhoseSpoolHangsStepsDownAndComesBack(t *testing.T) {
+func TestLeaderWithStalledSpoolStepsDownAndRecovers(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu", "us", "ap")
 	old, follower := mesh.Leader(), mesh.Follower()
 	oldID := old.NodeID()
-	// It follows the control node of its region, whose Raft log is about to hang.
+	// The proxy follows its own region's control node, whose Raft log is about to stall.
 	proxy := mesh.AddNodeWith("px", nodetest.NodeOptions{Region: follower.Name})
 	ana, bob := old.SignIn("ana@example.com"), proxy.SignIn("bob@example.com")
 	stream := old.Events(ana)
@@ -83,14 +85,15 @@ func TestALeaderWhoseSpoolHangsStepsDownAndComesBack(t *testing.T) {
 	repairSpool, repairLog := old.HangDisk(identity.SpoolDir), follower.HangDisk(node.RaftDir)
 	awaitAnotherLeader(mesh, oldID)
 	for r, folder := range map[*nodetest.Region]string{old: identity.SpoolDir, follower: node.RaftDir} {
-		awaitWarning(mesh, r, hangs(r, folder))
-		if why := r.Unready(); !strings.Contains(why, hangs(r, folder)) {
-			t.Errorf("/readyz of %s says %q", r.Name, why)
+		awaitWarning(mesh, r, stalledDiskText(r, folder))
+		if why := r.Unready(); !strings.Contains(why, stalledDiskText(r, folder)) {
+			t.Errorf("/readyz of %s = %q, want it to report the stalled disk", r.Name, why)
 		}
 		mesh.Eventually(r.Name+" refuses its users", func() bool {
 			return ana.Poll(r, nodetest.EchoHost, "/whoami") == http.StatusServiceUnavailable
 		})
 	}
+
 	<-stream
 	mesh.RevokeWithoutWaiting(bob)
 	proxy.EventuallyRefuses(bob)
@@ -104,7 +107,7 @@ func TestALeaderWhoseSpoolHangsStepsDownAndComesBack(t *testing.T) {
 	}
 }
 
-func TestNodesWithoutAVoteWhoseDisksHang(t *testing.T) {
+func TestNonVotersReportStalledDisksAndFailClosed(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu")
 	key := mesh.IssueKey("logs", func(r *iapmeshv1.IssueKeyRequest) {
@@ -115,26 +118,27 @@ func TestNodesWithoutAVoteWhoseDisksHang(t *testing.T) {
 	ana, bob := home.SignIn("ana@example.com"), proxy.SignIn("bob@example.com")
 
 	repairs := []func(){home.HangDisk(node.CollectDir), aggregator.HangDisk(node.CollectDir)}
-	proxy.HangDisk("replica") // it can record decisions, but takes no change
+	proxy.HangDisk("replica") // the proxy can still record decisions, but cannot store changes
 	mesh.RevokeWithoutWaiting(bob)
-	awaitWarning(mesh, proxy, hangs(proxy, "replica"))
+	awaitWarning(mesh, proxy, stalledDiskText(proxy, "replica"))
 	mesh.Eventually("the proxy no longer serves the revoked user", func() bool {
 		return bob.Poll(proxy, nodetest.EchoHost, "/whoami") == http.StatusServiceUnavailable
 	})
 	mesh.RevokeNodeWithoutWaiting("px-1")
 
-	awaitWarning(mesh, home, hangs(home, node.CollectDir))
-	awaitWarning(mesh, aggregator, hangs(aggregator, node.CollectDir))
-	home.Serves(ana, http.StatusOK) // its records wait in the spool
-	if why := aggregator.Unready(); !strings.Contains(why, hangs(aggregator, node.CollectDir)) {
-		t.Errorf("/readyz of the aggregator says %q", why)
+	awaitWarning(mesh, home, stalledDiskText(home, node.CollectDir))
+	awaitWarning(mesh, aggregator, stalledDiskText(aggregator, node.CollectDir))
+	home.Serves(ana, http.StatusOK) // the audit records wait in the spool
+	if why := aggregator.Unready(); !strings.Contains(why, stalledDiskText(aggregator, node.CollectDir)) {
+		t.Errorf("/readyz of the aggregator = %q, want it to report the stalled disk", why)
 	}
+
 	for _, repair := range repairs {
 		repair()
 	}
 	aggregator.AwaitReady()
 
 	if _, removed := errors.AsType[*membership.RemovedError](proxy.AwaitEnd()); !removed {
-		t.Errorf("the revoked proxy ended with %v", proxy.AwaitEnd())
+		t.Errorf("the revoked proxy exited with %v, want a RemovedError", proxy.AwaitEnd())
 	}
 }

@@ -17,13 +17,14 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func (m *ssoMesh) nameEditors(zone string, entries ...string) {
+func (m *ssoMesh) setZoneEditors(zone string, entries ...string) {
 	m.t.Helper()
 	m.Apply(fmt.Sprintf("{kind: Zone, name: %s, editors: {hosts: [%[1]s.example.com], groups: [%s]}}",
 		zone, strings.Join(entries, ", ")))
 }
 
-// isOnlyEditorOf checks the session's role and zones, and that it sees no other administrator.
+// isOnlyEditorOf checks that the session has the role editor for exactly the given zones, and that it can
+// list no other administrator.
 func (a *ssoAdmin) isOnlyEditorOf(zones ...string) {
 	a.t.Helper()
 	resp := must.Get(profile.Unary(a.t.Context(), a.client, iapmeshv1.AdminServiceClient.ListAdmins, nil))
@@ -33,7 +34,7 @@ func (a *ssoAdmin) isOnlyEditorOf(zones ...string) {
 	}
 }
 
-func TestEditorLogin(t *testing.T) {
+func TestZoneEditorLoginGrantsOnlyItsZones(t *testing.T) {
 	t.Parallel()
 	const (
 		person = "mallory@example.com"
@@ -41,30 +42,32 @@ func TestEditorLogin(t *testing.T) {
 	)
 	mesh, ctx := startCIMesh(t, "eu-west"), t.Context()
 	mesh.SetConsoleRoles(ssoRoles)
-	mesh.nameEditors("shop", "dev/finance", "email:dev/"+person, "service/apply")
-	mesh.nameEditors("wiki", "email:dev/"+person)
+	mesh.setZoneEditors("shop", "dev/finance", "email:dev/"+person, "service/apply")
+	mesh.setZoneEditors("wiki", "email:dev/"+person)
 
 	editor, viewer, job := mesh.login(person), mesh.login(ssoViewer), mesh.job(mesh.token())
 	editor.isOnlyEditorOf("shop", "wiki")
 	job.isOnlyEditorOf("shop")
-	if d := mesh.recorded(person, "admin.login", audit.Allow).Detail; d["role"] != "editor" || d["zones"] != "shop, wiki" {
-		t.Errorf("the login's record has %v", d)
+	if d := mesh.awaitAuditRecord(person, "admin.login", audit.Allow).Detail; d["role"] != "editor" || d["zones"] != "shop, wiki" {
+		t.Errorf("details of the login's audit record = %v, want the role editor and the zones \"shop, wiki\"", d)
 	}
 
-	_, err := profile.Unary(ctx, mesh.stored().client, iapmeshv1.AdminServiceClient.IssueAdmin,
+	_, err := profile.Unary(ctx, mesh.storedAdmin().client, iapmeshv1.AdminServiceClient.IssueAdmin,
 		&iapmeshv1.IssueAdminRequest{Name: "team", Role: iapmeshv1.AdminRole_ADMIN_ROLE_EDITOR,
 			Csr: must.Get(keyring.NewCSR(ed25519.NewKeyFromSeed(make([]byte, ed25519.SeedSize))))})
 	wantErrorWith(t, err, "choose viewer, operator or owner")
 
-	// A viewer gains the zone, and after a demotion keeps nothing else.
+	// A viewer who is also a zone editor has both rights. After losing the viewer role, only the zone remains.
 	consoleWorks := mesh.openConsole(mesh.newLogin(), ssoViewer)
 	if s := viewer.sessions(); len(s) != 3 || len(s[1].Zones) != 1 || !consoleWorks() {
-		t.Errorf("a viewer with a zone sees %v, or cannot open the console", s)
+		t.Errorf("a viewer who edits a zone lists the sessions %v; want 3 sessions, one zone for the viewer, and a working console",
+			s)
 	}
+
 	mesh.SetConsoleRoles(roles)
 	viewer.isOnlyEditorOf("shop")
 	if consoleWorks() {
-		t.Error("a demoted viewer can still open the console")
+		t.Error("the console still accepts a user who lost the viewer role, want it refused")
 	}
 	_, err = mesh.newLogin().Confirm(ctx, mesh.home.Console("/"), ssoViewer)
 	wantErrorWith(t, err, "403", "Zone editors cannot use the console", "the zone shop", "iapmesh admin login")
@@ -79,7 +82,7 @@ func TestEditorLogin(t *testing.T) {
 	mesh.deactivate(mesh.home, ssoViewer)
 	viewer.hasEnded("it was revoked")
 
-	mesh.nameEditors("shop")
+	mesh.setZoneEditors("shop")
 	editor.isOnlyEditorOf("wiki")
 	wantErrorWith(t, job.read(), "the editors of the Zone")
 	mesh.refuses(mesh.token(), "must have a role")
@@ -90,7 +93,8 @@ func TestEditorLogin(t *testing.T) {
 	checkEditorInManyGroups(t, mesh.ssoMesh)
 }
 
-// checkEditorInManyGroups uses a provider that has no console role.
+// checkEditorInManyGroups checks the login of an editor who is in many groups, at an identity provider
+// whose groups have no console role.
 func checkEditorInManyGroups(t *testing.T, mesh *ssoMesh) {
 	provider := startManyGroupsProvider(t, mesh.Mesh, ssoOwner)
 	must.Do(t, provider.AllowRedirect(mesh.home.Console("/.iapmesh/callback")))
@@ -112,13 +116,13 @@ func checkEditorInManyGroups(t *testing.T, mesh *ssoMesh) {
 		short = append(short, fmt.Sprint("big/team-", i), fmt.Sprintf("big/strangers-%0100d", i))
 		long = append(long, fmt.Sprintf("big/other-%0100d", i))
 	}
-	mesh.nameEditors("shop", short...)
+	mesh.setZoneEditors("shop", short...)
 	mesh.use(login()).isOnlyEditorOf("shop")
 
-	mesh.nameEditors("shop", long...)
+	mesh.setZoneEditors("shop", long...)
 	wantErrorWith(t, errorOfLogin(login()), "You are in too many groups", "40 of your groups")
 
-	// Zones never lock an owner out.
+	// An owner can always sign in, however many of the owner's groups are zone editors.
 	mesh.SetConsoleRoles("command_line: true, owners: [big/team-0]")
 	must.Do(t, mesh.use(login()).write())
 }

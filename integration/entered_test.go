@@ -31,7 +31,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// neededBySites is what the entrance may accept. A new protocol or method is refused until it is here, too.
+// neededBySites lists the protocols and RPCs that the tunnel endpoint (entrance) may accept. The test
+// requires every other protocol and RPC to be refused, including new ones.
 var neededBySites = map[string][]string{
 	peer.ProtoJoin: {"EnrollService/Join", "EnrollService/Locate", "EnrollService/MembershipStatus",
 		"JoinCheckService/CheckJoin", "RestorationService/AnnounceRestore", "RestorationService/ReportDenials"},
@@ -53,8 +54,9 @@ func allProtocols(t *testing.T) (all []string) {
 			all = append(all, string(m[1]))
 		}
 	}
+
 	if !slices.Contains(all, peer.ProtoRaft) || !slices.Contains(all, peer.ProtoAdmin) {
-		t.Fatalf("protocols: %q", all)
+		t.Fatalf("protocols found in cluster/peer = %q, want them to include the Raft and admin protocols", all)
 	}
 	return all
 }
@@ -72,7 +74,7 @@ func allMethods() (all []string) {
 	return all
 }
 
-// callEmpty returns the first answer to an empty request.
+// callEmpty calls an RPC with an empty request, and returns the error from receiving its first response.
 func callEmpty(ctx context.Context, conn *grpc.ClientConn, method string) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -89,7 +91,7 @@ func notForEntrance(err error) bool {
 	return err != nil && strings.Contains(err.Error(), peer.ErrNotForEntrance.Error())
 }
 
-func TestTheEntranceAcceptsOnlyWhatASiteNeeds(t *testing.T) {
+func TestEntranceAcceptsOnlyProtocolsAndRPCsThatSitesNeed(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	eu, us := mesh.In("eu-west"), mesh.AddNode("us-east", "proxy")
@@ -98,11 +100,13 @@ func TestTheEntranceAcceptsOnlyWhatASiteNeeds(t *testing.T) {
 	mesh.Apply(scenario.WithEntrance(mesh, name))
 	plant := mesh.AddNodeWith("plant", nodetest.NodeOptions{DialOut: true, Entrance: name})
 	plant.Stop()
+
 	client, err := entrance.NewClient(entrance.ClientConfig{Address: name})
 	if err != nil {
 		t.Fatal(err)
 	}
-	as := func(r *nodetest.Region, via peer.Via) (*identity.Identity, *peer.Dialer) {
+
+	dialerOf := func(r *nodetest.Region, via peer.Via) (*identity.Identity, *peer.Dialer) {
 		c := r.Config()
 		id, err := identity.Read(t.Context(), c.SealedDirectory())
 		if err != nil {
@@ -116,25 +120,27 @@ func TestTheEntranceAcceptsOnlyWhatASiteNeeds(t *testing.T) {
 	}
 
 	for _, caller := range []*nodetest.Region{plant, eu, us, private} {
-		_, d := as(caller, client.Dial)
+		_, d := dialerOf(caller, client.Dial)
 		for _, proto := range allProtocols(t) {
 			_, needed := neededBySites[proto]
 			c, err := d.Dial(t.Context(), proto, control, "")
 			if (err == nil) != needed {
-				t.Fatalf("%s, %s: %v", caller.Name, proto, err)
+				t.Fatalf("%s dials the protocol %s through the entrance: got error %v, want success = %v",
+					caller.Name, proto, err, needed)
 			}
 			if err != nil {
 				continue
 			}
-			_, err = c.Read(make([]byte, 1)) // the server speaks first in each of these, or refuses the certificate
+			_, err = c.Read(make([]byte, 1)) // in each of these protocols, the server either sends first or rejects the client certificate
 			if (err == nil) != (caller == plant || proto == peer.ProtoJoin) {
-				t.Errorf("%s, %s: %v", caller.Name, proto, err)
+				t.Errorf("%s reads from the protocol %s through the entrance: got error %v, want success only for the dial-out site or the join protocol",
+					caller.Name, proto, err)
 			}
 			c.Close()
 		}
 	}
 
-	_, site := as(plant, client.Dial)
+	_, site := dialerOf(plant, client.Dial)
 	for _, proto := range []string{peer.ProtoJoin, peer.ProtoAudit, peer.ProtoMesh} {
 		conn, err := grpc.NewClient("passthrough:///x", site.DialOptions(proto, control)...)
 		if err != nil {
@@ -143,32 +149,36 @@ func TestTheEntranceAcceptsOnlyWhatASiteNeeds(t *testing.T) {
 		defer conn.Close()
 		for _, method := range allMethods() {
 			if strings.HasSuffix(method, "MeshService/Leave") && proto == peer.ProtoMesh {
-				continue // TestASiteNeedsOneName calls it
+				continue // TestSiteWorksThroughEntranceBehindHTTPProxy covers this RPC
 			}
 			err := callEmpty(t.Context(), conn, method)
 			refused := notForEntrance(err) || status.Code(err) == codes.Unimplemented
 			if refused == slices.Contains(neededBySites[proto], strings.TrimPrefix(method, "/iapmesh.v1.")) {
-				t.Errorf("%s, %s: %v", proto, method, err)
+				t.Errorf("protocol %s, RPC %s through the entrance: got error %v, want it refused exactly if neededBySites does not list it",
+					proto, method, err)
 			}
 		}
 		if proto == peer.ProtoJoin {
 			resp, err := iapmeshv1.NewEnrollServiceClient(conn).Locate(t.Context(), &iapmeshv1.LocateRequest{})
 			if err != nil || strings.Contains(resp.String(), eu.API()) {
-				t.Errorf("locate: %v, %v", resp, err)
+				t.Errorf("Locate through the entrance = %v, %v; want success without the control node's internal address",
+					resp, err)
 			}
 		}
 	}
 
-	// Who has no certificate gets no answer for a node that does not dial out.
-	id, d := as(us, client.Dial)
+	// On the join protocol, which needs no certificate, the entrance refuses requests on behalf of a node that
+	// does not dial out.
+	id, d := dialerOf(us, client.Dial)
 	c, err := d.Dial(t.Context(), peer.ProtoJoin, control, "")
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer c.Close()
 	if _, err := enroll.MembershipStatus(t.Context(), c, id.NodeID, id.NodeKey()); !notForEntrance(err) {
-		t.Errorf("the status of a public proxy: %v", err)
+		t.Errorf("MembershipStatus of a public proxy through the entrance: got error %v, want ErrNotForEntrance", err)
 	}
+
 	if c, err = d.Dial(t.Context(), peer.ProtoJoin, control, ""); err != nil {
 		t.Fatal(err)
 	}
@@ -179,8 +189,9 @@ func TestTheEntranceAcceptsOnlyWhatASiteNeeds(t *testing.T) {
 	signature, _ := keyring.SignDenialReport(id.NodeKey(), [32]byte(ekm), body)
 	if _, err := iapmeshv1.NewRestorationServiceClient(conn).ReportDenials(t.Context(),
 		&iapmeshv1.ReportDenialsRequest{Body: body, Signature: signature}); !notForEntrance(err) {
-		t.Errorf("the denials of a public proxy: %v", err)
+		t.Errorf("ReportDenials by a public proxy through the entrance: got error %v, want ErrNotForEntrance", err)
 	}
+
 	secret, err := keyring.ParseSecret(mesh.BootstrapKey())
 	if err != nil {
 		t.Fatal(err)
@@ -197,21 +208,25 @@ func TestTheEntranceAcceptsOnlyWhatASiteNeeds(t *testing.T) {
 			Pinned: func(pin [32]byte) peer.Pinned { return peer.Pinned{Pin: pin, Via: client.Dial} }})
 		return err
 	}
+
 	if err := join(iapmeshv1.Role_ROLE_PROXY, &iapmeshv1.Addresses{Mesh: "127.0.0.1:1"}); !notForEntrance(err) {
-		t.Errorf("the join of a proxy without dial_out: %v", err)
+		t.Errorf("join of a proxy without dial_out through the entrance: got error %v, want ErrNotForEntrance", err)
 	}
 	if err := join(iapmeshv1.Role_ROLE_CONTROL, &iapmeshv1.Addresses{DialOut: true}); err == nil {
-		t.Error("a control node has joined")
+		t.Error("a control node joined through the entrance, want the join refused")
 	}
+
 	joinID, nodeKey, sessionKey = [16]byte(id.JoinID), id.NodeKey(), id.SessionKey()
 	err = join(iapmeshv1.Role_ROLE_PROXY, &iapmeshv1.Addresses{DialOut: true})
 	if err == nil || !strings.Contains(err.Error(), "without dial_out") {
-		t.Errorf("a public proxy repeats its join: %v", err)
+		t.Errorf("a public proxy repeats its join through the entrance: got error %v, want one that says \"without dial_out\"",
+			err)
 	}
 
-	// Only a proxy that users connect to may say who calls.
+	// Only a public proxy, which users connect to, may tell a control node the source address of a tunnelled
+	// connection.
 	for _, caller := range []*nodetest.Region{us, private, plant} {
-		_, d := as(caller, nil)
+		_, d := dialerOf(caller, nil)
 		c, err := d.Dial(t.Context(), peer.ProtoEntered, control, eu.API())
 		if err != nil {
 			t.Fatal(err)
@@ -219,7 +234,7 @@ func TestTheEntranceAcceptsOnlyWhatASiteNeeds(t *testing.T) {
 		_, sent := c.Write([]byte("\x0b192.0.2.1:1"))
 		_, read := c.Read(make([]byte, 1))
 		if err := errors.Join(sent, read); (err == nil) != (caller == us) {
-			t.Errorf("%s states an address: %v", caller.Name, err)
+			t.Errorf("%s sends a client address: got error %v, want success only for the public proxy", caller.Name, err)
 		}
 		c.Close()
 	}

@@ -28,7 +28,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// joinConns passes bytes until one side ends.
+// joinConns copies data in both directions until one side closes.
 func joinConns(a, b net.Conn) {
 	go func() {
 		_, _ = io.Copy(a, b)
@@ -38,7 +38,8 @@ func joinConns(a, b net.Conn) {
 	b.Close()
 }
 
-// behindBalancer returns how a load balancer at 127.0.0.9 connects to a proxy for a client.
+// behindBalancer restarts a proxy so that it accepts PROXY headers from a load balancer at 127.0.0.9. The
+// returned function connects to the proxy as that load balancer, on behalf of a client address.
 func behindBalancer(r *nodetest.Region) func(client string) (net.Conn, error) {
 	r.Stop()
 	r.Configure(func(c *node.Config) { c.Listen.ProxyProtocol = []string{"127.0.0.9/32"} })
@@ -54,17 +55,19 @@ func behindBalancer(r *nodetest.Region) func(client string) (net.Conn, error) {
 	}
 }
 
-// startWayOut is an HTTP proxy for sites.test:443, and the load balancer behind it. That one names
-// 203.0.113.7 as the client, and takes the first proxy that accepts.
-func startWayOut(t *testing.T, proxies ...*nodetest.Region) (url string) {
+// startEgressProxy starts an HTTP proxy for sites.test:443 that also acts as the load balancer in front of
+// the mesh. It reports 203.0.113.7 as the client address, and uses the first mesh proxy that accepts the
+// connection.
+func startEgressProxy(t *testing.T, proxies ...*nodetest.Region) (url string) {
 	loopback.Require(t, "127.0.0.9")
 	var backends []func(string) (net.Conn, error)
 	for _, r := range proxies {
 		backends = append(backends, behindBalancer(r))
 	}
+
 	s := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.Method != http.MethodConnect || r.Host != "sites.test:443" {
-			t.Errorf("the HTTP proxy got %s %s", r.Method, r.Host)
+			t.Errorf("the HTTP proxy got the request %s %s, want CONNECT sites.test:443", r.Method, r.Host)
 			return
 		}
 		for _, backend := range backends {
@@ -83,37 +86,42 @@ func startWayOut(t *testing.T, proxies ...*nodetest.Region) (url string) {
 	return s.URL
 }
 
-func TestASiteNeedsOneName(t *testing.T) {
+func TestSiteWorksThroughEntranceBehindHTTPProxy(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	eu, first, second := mesh.In("eu-west"), mesh.AddNode("first", "proxy"), mesh.AddNode("second", "proxy")
-	way := startWayOut(t, first, second)
-	env := node.Env{Getenv: func(name string) string { return map[string]string{"HTTPS_PROXY": way}[name] }}
+	egressProxy := startEgressProxy(t, first, second)
+	env := node.Env{Getenv: func(name string) string { return map[string]string{"HTTPS_PROXY": egressProxy}[name] }}
+
 	check := func(pin [32]byte) error { return node.CheckEntrance(t.Context(), "sites.test", pin, env) }
 	if err := check(mesh.BootstrapPin()); err == nil || !strings.Contains(err.Error(), "it is disabled") {
-		t.Errorf("before Settings name it: %v", err)
+		t.Errorf("CheckEntrance before Settings enable the entrance: got error %v, want \"it is disabled\"", err)
 	}
+
 	key := mesh.IssueKey("plant", func(r *iapmeshv1.IssueKeyRequest) {
 		r.Private, r.Grants, r.Regions, r.RouteSelector = true, nil, []string{"plant"}, "echo"
 		r.SourceCidrs = []string{"203.0.113.0/24"}
 	})
-	config := scenario.WithEntrance(mesh, eu.Config().Listen.Proxy) // a site may know another name
+	// A site may reach the entrance under a different name than Settings have.
+	config := scenario.WithEntrance(mesh, eu.Config().Listen.Proxy)
 	mesh.Apply(config)
+
 	if used := mesh.Status().Compatibility.String(); !strings.Contains(used, `"entrance"`) {
-		t.Errorf("the feature is not in use: %s", used)
+		t.Errorf("compatibility status = %s, want it to list the feature \"entrance\"", used)
 	}
 	if right, other := check(mesh.BootstrapPin()), check([32]byte{1}); right != nil || other == nil {
-		t.Errorf("with a key of this mesh: %v; of another: %v", right, other)
+		t.Errorf("CheckEntrance with this mesh's pin = %v, with another pin = %v; want success and an error", right, other)
 	}
 
 	plant := mesh.AddNodeWith("plant", nodetest.NodeOptions{Key: key, DialOut: true, Entrance: "sites.test",
-		HTTPSProxy: way})
+		HTTPSProxy: egressProxy})
 	ana := eu.SignIn("ana@example.com")
 	for _, region := range []*nodetest.Region{eu, first, second} {
 		if echo := region.EventuallyServes(ana); echo.ServedBy != "plant" {
-			t.Errorf("%s: a node of region %q has connected to the application", region.Name, echo.ServedBy)
+			t.Errorf("request through %s reached the application from region %q, want \"plant\"", region.Name, echo.ServedBy)
 		}
 	}
+
 	mesh.Eventually("the aggregator has the site's decision, and its join with its address", func() bool {
 		var decision, join bool
 		for _, r := range mesh.Records(&iapmeshv1.QueryRequest{}) {
@@ -123,19 +131,22 @@ func TestASiteNeedsOneName(t *testing.T) {
 		}
 		return decision && join
 	})
+
 	if got := mesh.Node("plant-1").Report.GetDialOut().GetEntrance(); got != "sites.test:443" {
-		t.Errorf("it reports the entrance %q", got)
+		t.Errorf("entrance that the site reports = %q, want sites.test:443", got)
 	}
 	if got := first.Metrics(); !regexp.MustCompile(`iapmesh_entrance_connections\{caller="site"\} [1-9]`).MatchString(got) {
-		t.Error("the proxy at the entrance counts no connection of a site")
+		t.Error("the metric iapmesh_entrance_connections of the first proxy counts no site connection, want at least one")
 	}
+
 	mesh.Eventually("doctor has checked the entrance from the site", func() bool {
 		return slices.ContainsFunc(diagnose(t, mesh), func(c *iapmeshv1.Check) bool {
 			return c.Object == "entrance sites.test:443" && c.Result == iapmeshv1.CheckResult_CHECK_RESULT_OK
 		})
 	})
 
-	// A request passes through the first proxy when that one stops. It ends once the site has moved.
+	// Stop the first proxy while a request is in flight through it. The request completes after the site has
+	// moved to the second proxy.
 	arrived, release := make(chan struct{}), make(chan struct{})
 	var calls atomic.Int32
 	slow := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
@@ -148,6 +159,7 @@ func TestASiteNeedsOneName(t *testing.T) {
 	free := sync.OnceFunc(func() { close(release) })
 	defer free()
 	mesh.Apply(regexp.MustCompile(`url: http[^}]*`).ReplaceAllString(config, "url: "+slow.URL))
+
 	var running sync.WaitGroup
 	running.Go(func() {
 		req, _ := http.NewRequest(http.MethodPost, eu.URL(nodetest.EchoHost, "/"), nil)
@@ -155,20 +167,22 @@ func TestASiteNeedsOneName(t *testing.T) {
 			return net.Dial("tcp", eu.Config().Listen.Proxy)
 		}).Do(req)
 		if err != nil || resp.StatusCode != http.StatusOK {
-			t.Errorf("the request that passed through the proxy: %v, %v", resp, err)
+			t.Errorf("the in-flight request through the stopping proxy: got response %v and error %v, want 200", resp, err)
 		}
 	})
+
 	<-arrived
 	running.Go(first.Stop)
-	mesh.Eventually("the site has come to the second proxy", func() bool {
+	mesh.Eventually("the site has connected to the second proxy", func() bool {
 		return strings.Contains(second.Metrics(), `iapmesh_entrance_connections{caller="site"}`)
 	})
 	free()
 	running.Wait()
+
 	if calls.Load() != 1 {
-		t.Errorf("the application got the request %d times", calls.Load())
+		t.Errorf("the application got the request %d times, want 1", calls.Load())
 	}
-	mesh.ApplyWithoutWaiting(config) // for the proxy that has stopped
+	mesh.ApplyWithoutWaiting(config) // do not wait, because the first proxy is stopped
 
 	mesh.RotateAuthority()
 	plant.Stop()
@@ -178,11 +192,11 @@ func TestASiteNeedsOneName(t *testing.T) {
 
 	plant.Stop()
 	if err := plant.Leave(t.Context()); err != nil {
-		t.Errorf("leave: %v", err)
+		t.Errorf("the site leaves the mesh through the entrance: %v", err)
 	}
 }
 
-// warningsOf returns those of a dry run.
+// warningsOf returns the warnings from a dry-run apply of the YAML resources.
 func warningsOf(t *testing.T, mesh *nodetest.Mesh, yaml string) (warnings string) {
 	t.Helper()
 	docs, err := resource.Parse("mesh.yaml", []byte(yaml))
@@ -201,7 +215,7 @@ func warningsOf(t *testing.T, mesh *nodetest.Mesh, yaml string) (warnings string
 	return warnings
 }
 
-func TestSwitchingTheEntranceOffEndsItsConnections(t *testing.T) {
+func TestDisablingEntranceClosesItsConnections(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	eu := mesh.In("eu-west")
@@ -217,24 +231,28 @@ func TestSwitchingTheEntranceOffEndsItsConnections(t *testing.T) {
 			})
 		})
 	}
+
 	mesh.Apply(config)
 	mesh.AddNodeWith("plant", nodetest.NodeOptions{DialOut: true, Entrance: name})
 	ana := eu.SignIn("ana@example.com")
 	eu.EventuallyServes(ana)
 	stream := eu.Stream(ana)
+
 	without := strings.Replace(config, "entrance: "+name+"\n", "", 1)
 	for yaml, warns := range map[string]bool{config: false, without: true} {
 		if got := warningsOf(t, mesh, yaml); strings.Contains(got, "These proxies dial out: plant") != warns {
-			t.Errorf("want a warning of the site only without the entrance: %q", got)
+			t.Errorf("warnings of the dry run = %q, want a warning about the dial-out site = %v", got, warns)
 		}
 	}
+
 	mesh.ApplyWithoutWaiting(without)
 	select {
 	case <-stream:
 	case <-time.After(nodetest.Patience):
-		t.Error("the stream goes on")
+		t.Error("the stream stays open after the entrance was disabled, want it closed")
 	}
-	mesh.Eventually("status names the cause", func() bool {
+
+	mesh.Eventually("the mesh's status warns that the site's tunnel endpoint is disabled", func() bool {
 		mesh.Drift(time.Second)
 		status, _ := mesh.TryStatus()
 		return slices.ContainsFunc(status.GetWarnings(), func(w *iapmeshv1.Warning) bool {
@@ -243,13 +261,14 @@ func TestSwitchingTheEntranceOffEndsItsConnections(t *testing.T) {
 	})
 }
 
-func TestRateLimitsAtTheEntranceCountEachCaller(t *testing.T) {
+func TestEntranceRateLimitsEachCallerSeparately(t *testing.T) {
 	t.Parallel()
 	loopback.Require(t, "127.0.0.9")
 	mesh := nodetest.Start(t, "eu-west")
 	front := mesh.AddNode("front", "proxy")
 	balance, name := behindBalancer(front), front.Config().Listen.Proxy
 	mesh.Apply(scenario.WithEntrance(mesh, name))
+
 	from := func(address string) (locate func() error) {
 		client, err := entrance.NewClient(entrance.ClientConfig{Address: name,
 			NetDial: func(context.Context, string, string) (net.Conn, error) { return balance(address) }})
@@ -267,18 +286,20 @@ func TestRateLimitsAtTheEntranceCountEachCaller(t *testing.T) {
 			return err
 		}
 	}
-	eager := from("203.0.113.7")
+
+	flooder := from("203.0.113.7")
 	var err error
 	for i := 0; i < 1000 && err == nil; i++ {
-		err = eager()
+		err = flooder()
 	}
 	if err == nil || !strings.Contains(err.Error(), "too many attempts") {
-		t.Fatalf("a caller that asks without a pause: %v", err)
+		t.Fatalf("after up to 1000 calls from one address: got error %v, want \"too many attempts\"", err)
 	}
+
 	other := from("198.51.100.7")
-	for i := range 20 { // the whole burst
+	for i := range 20 { // another caller still has its whole burst allowance
 		if err := other(); err != nil {
-			t.Fatalf("call %d of another caller at the same proxy: %v", i+1, err)
+			t.Fatalf("call %d from another address at the same proxy: got error %v, want success", i+1, err)
 		}
 	}
 }

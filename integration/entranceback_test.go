@@ -8,17 +8,19 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-func TestASiteFindsARestoredMeshAtTheEntrance(t *testing.T) {
+func TestSiteReconnectsToRestoredMeshThroughEntrance(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	eu := mesh.In("eu-west")
 	name := eu.Config().Listen.Proxy
 	mesh.Apply(scenario.WithEntrance(mesh, name))
 	mesh.AddNodeWith("plant", nodetest.NodeOptions{DialOut: true, Entrance: name})
+
 	saved := mesh.Save("mesh.snapshot")
 	eu.Stop()
 	eu.Rebootstrap(saved)
 	eu.Start()
-	mesh.Confirm() // it waits until the site has reported its denials
-	mesh.Eventually("the site serves", func() bool { return eu.TrySignIn("ana@example.com").StatusCode == http.StatusOK })
+	mesh.Confirm() // waits until the site has reported its denials
+
+	mesh.Eventually("the site serves requests again", func() bool { return eu.TrySignIn("ana@example.com").StatusCode == http.StatusOK })
 }

@@ -10,15 +10,16 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// A user's sign-out proves that there was a session. A stolen proxy that makes a call again and again is soon
-// refused: every node holds what it writes.
-func TestAStolenProxyCannotFillTheReplicatedState(t *testing.T) {
+// A user's sign-out carries proof that the session existed. A stolen proxy that repeats a call is soon
+// rate-limited, because every node has to store what the proxy writes.
+func TestStolenProxyCannotFloodReplicatedState(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	edge := mesh.AddNode("edge", "proxy")
 	ana := edge.SignIn("ana@example.com")
 	ana.SignOut(edge)
-	mesh.Eventually("the record of the sign-out, which names the user of the session's token", func() bool {
+
+	mesh.Eventually("the audit log has the sign-out, with the user from the session's token", func() bool {
 		for _, r := range mesh.Records(&iapmeshv1.QueryRequest{Kind: "revocation"}) {
 			if d := scenario.Decode(t, r).Detail; d["action"] == "revoke.session" && d["reason"] == "signed out" &&
 				d["user"] == ana.Subject {
@@ -29,10 +30,11 @@ func TestAStolenProxyCannotFillTheReplicatedState(t *testing.T) {
 	})
 
 	edge.Stop()
-	taken := 0
+
+	accepted := 0
 	err := callAs(t.Context(), edge.DataDir(),
 		func(ctx context.Context, c iapmeshv1.MeshServiceClient) error {
-			for ; taken < 1000; taken++ {
+			for ; accepted < 1000; accepted++ {
 				if _, err := c.Confirm(ctx, &iapmeshv1.ConfirmRequest{}); err != nil {
 					return err
 				}
@@ -40,6 +42,6 @@ func TestAStolenProxyCannotFillTheReplicatedState(t *testing.T) {
 			return nil
 		})
 	if !fault.Is(err, fault.Exhausted) {
-		t.Errorf("%d calls were taken, then %v", taken, err)
+		t.Errorf("after %d accepted calls: got error %v, want Exhausted", accepted, err)
 	}
 }

@@ -24,7 +24,7 @@ import (
 func rotateSessionKeys(mesh *nodetest.Mesh) {
 	old := mesh.RotateSigningKeys()
 	mesh.Eventually("the session keys are replaced", func() bool {
-		return replaced(mesh.SigningKeys(), old, iapmeshv1.SigningKeyKind_SIGNING_KEY_KIND_SESSION)
+		return allKeysReplaced(mesh.SigningKeys(), old, iapmeshv1.SigningKeyKind_SIGNING_KEY_KIND_SESSION)
 	})
 	awaitAllChanges(mesh)
 }
@@ -41,7 +41,7 @@ func activeSessionKey(t *testing.T, mesh *nodetest.Mesh, nodeID string) string {
 	return ""
 }
 
-// readCopy returns the copy of the state that a stopped follower has on its disk.
+// readCopy returns the keyring from the replicated state that a stopped follower has on its disk.
 func readCopy(t *testing.T, r *nodetest.Region) *keyring.Snapshot {
 	t.Helper()
 	config := r.Config()
@@ -59,7 +59,7 @@ func readCopy(t *testing.T, r *nodetest.Region) *keyring.Snapshot {
 	return must.Get(state.Build(entries, at)).Keyring
 }
 
-func TestProxyAcceptsSessionsWithoutHearingOfPromotion(t *testing.T) {
+func TestProxyAcceptsSessionsWithoutLearningOfKeyActivation(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	holder, other := mesh.AddNode("holder", "proxy"), mesh.AddNode("other", "proxy")
@@ -73,14 +73,15 @@ func TestProxyAcceptsSessionsWithoutHearingOfPromotion(t *testing.T) {
 	other.Stop()
 	copied := readCopy(t, other)
 	if key := copied.SigningKeys[activeSessionKey(t, mesh, holderID)]; key.State != keyring.SigningAnnounced {
-		t.Errorf("the other proxy was told that the holder's new key is %s", key.State)
+		t.Errorf("state of the holder's new key in the other proxy's copy = %s, want it still announced", key.State)
 	}
 	if features := copied.Nodes[holderID].Features; slices.ContainsFunc(features, feature.HiddenFromFollowers) {
-		t.Errorf("the other proxy received the features %v", features)
+		t.Errorf("the holder's features in the other proxy's copy = %v, want none that are hidden from followers", features)
 	}
 }
 
-// Only one proxy, whose copy is filtered, remembers what was revoked after the snapshot.
+// After the restore, only one proxy still knows what was revoked since the snapshot, and it has only a
+// filtered copy of the state.
 func TestRestoreCollectsRevocationsFromFilteredCopy(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
@@ -110,21 +111,21 @@ func TestRestoreCollectsRevocationsFromFilteredCopy(t *testing.T) {
 	})
 
 	restoreNewMesh(mesh.In("eu-west"), saved)
-	mesh.Eventually("the witness has reported", func() bool { return mesh.Pending().Revoked.GetUsers() == 1 })
+	mesh.Eventually("the witness has reported the revoked user to the restored mesh", func() bool { return mesh.Pending().Revoked.GetUsers() == 1 })
 	mesh.Confirm("holder-1")
 	awaitSignIn(mesh, witness)
-	blocks(t, mesh, witness, "bob@example.com")
+	requireSignInBlocked(t, mesh, witness, "bob@example.com")
 
 	record := stolen.Node()
 	if record.State != iapmeshv1.NodeState_NODE_STATE_REVOKED {
-		t.Errorf("the stolen node is %s", record.State)
+		t.Errorf("state of the stolen node after the restore = %s, want revoked", record.State)
 	}
 	if record.JoinId == "" || !slices.Equal(record.Features, feature.Union(feature.All().Names())) {
-		t.Errorf("the restored record is trimmed: %v", record)
+		t.Errorf("restored record of the stolen node = %v, want its join ID and all features", record)
 	}
 	if !slices.ContainsFunc(mesh.SigningKeys(), func(k *iapmeshv1.SigningKeyStatus) bool {
 		return k.Key.Kid == leakedKey && k.Key.State == iapmeshv1.SigningKeyState_SIGNING_KEY_STATE_REVOKED
 	}) {
-		t.Errorf("session key %s is not revoked", leakedKey)
+		t.Errorf("the leaked session key %s is not revoked after the restore, want it revoked", leakedKey)
 	}
 }

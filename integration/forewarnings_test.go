@@ -7,30 +7,35 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-func TestAFullDiskIsAWarningUntilThereIsRoom(t *testing.T) {
+func TestNearlyFullDiskWarnsUntilSpaceIsFreed(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	home := mesh.In("eu-west")
 	home.Stop()
 	home.ShowDiskAsFilled(99)
+
 	home.Start()
 	awaitWarnings(t, mesh, "disk on eu-west-1, the disk holding "+home.DataDir()+" is nearly full: 100.0 MiB of")
+
 	home.ShowDiskAsFilled(50)
 	awaitWarnings(t, mesh)
 }
 
-func TestANodeWithoutGossipIsAWarningUntilItHasIt(t *testing.T) {
+func TestNodeWithoutGossipWarnsUntilGossipIsEnabled(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	second := mesh.AddNodeWith("second", nodetest.NodeOptions{Region: "eu-west"})
+
 	restartWith := func(gossip string) {
 		second.Stop()
 		second.Configure(func(c *node.Config) { c.Listen.Gossip = gossip })
 		second.Start()
 	}
+
 	address := second.Config().Listen.Gossip
 	restartWith("")
 	awaitWarnings(t, mesh, "gossip in region eu-west, gossip is disabled on second-1")
+
 	restartWith(address)
 	awaitWarnings(t, mesh)
 }

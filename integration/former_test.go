@@ -15,25 +15,27 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// savedAt reports whether a snapshot of now has a record.
-func savedAt(mesh *nodetest.Mesh, path string) bool {
+// snapshotHasKey saves a snapshot, and reports whether it has an entry at path.
+func snapshotHasKey(mesh *nodetest.Mesh, path string) bool {
 	return slices.ContainsFunc(mesh.Open(mesh.Save(rand.Text())).Entries,
 		func(e snapshotfile.Entry) bool { return e.Key == path })
 }
 
-// awaitFormer moves the clocks until the records of proxies that have left are among the former nodes.
+// awaitFormer advances the clocks until the records of the given proxies, which have left, are moved to the
+// list of former nodes.
 func awaitFormer(mesh *nodetest.Mesh, ids ...string) {
-	for range 3 { // no node that runs expires meanwhile
+	for range 3 { // advance in steps, so that no running node expires
 		mesh.Drift(10 * time.Hour)
 		mesh.OutlastSilence()
 	}
 	for _, id := range ids {
-		mesh.Eventually("the move of the record", func() bool { return savedAt(mesh, state.FormerPath(id)) })
+		mesh.Eventually("the node's record is moved to the former nodes", func() bool { return snapshotHasKey(mesh, state.FormerPath(id)) })
 	}
 }
 
-// The aggregator is no control node: it has the record only if its stream carries it.
-func TestAnAggregatorStillTakesTheRecordsOfAFormerNode(t *testing.T) {
+// The aggregator is not a control node, so it knows the former node only if its replication stream includes
+// that node's record.
+func TestAggregatorAcceptsLateAuditRecordsFromFormerNode(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	aggregator := mesh.AddNodeWith("agg", nodetest.NodeOptions{Region: "us", Roles: []string{"aggregator"},
@@ -42,17 +44,18 @@ func TestAnAggregatorStillTakesTheRecordsOfAFormerNode(t *testing.T) {
 		})})
 	mesh.AddNodeWith("stays", nodetest.NodeOptions{Region: "us"})
 	gone := mesh.AddNodeWith("gone", nodetest.NodeOptions{Region: "us"})
+
 	id := gone.NodeID()
 	gone.Stop()
 	gone.Remove()
 	awaitFormer(mesh, id)
 
 	since := mesh.Now()
-	mesh.Eventually("a late record", func() bool { // the node may learn what it is before it has sent one
+	mesh.Eventually("the aggregator has a late audit record from the former node", func() bool { // retry, because the node may learn that it has left before it has sent a record
 		gone.Start()
 		var removed *membership.RemovedError
 		if err := gone.AwaitEnd(); !errors.As(err, &removed) || removed.State != keyring.NodeLeft {
-			t.Fatalf("it ended by %v", err)
+			t.Fatalf("the removed node exited with %v, want a RemovedError with the state left", err)
 		}
 		return len(aggregator.Records(&iapmeshv1.QueryRequest{Node: id, From: state.Stamp(since)})) > 0
 	})

@@ -23,7 +23,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// receivers take each kind of export but stdout, which has the format of a file.
+// receivers has a destination for each kind of audit export except stdout, whose format is the same as a
+// file's.
 type receivers struct {
 	exports []export.Config
 
@@ -38,6 +39,7 @@ func startReceivers(t *testing.T) *receivers {
 		r.take(req.URL.Path[1:], req.Body)
 	}))
 	t.Cleanup(web.Close)
+
 	syslog, err := tls.Listen("tcp", "127.0.0.1:0", &tls.Config{Certificates: web.TLS.Certificates})
 	if err != nil {
 		t.Fatal(err)
@@ -49,11 +51,13 @@ func startReceivers(t *testing.T) *receivers {
 			conn.Close()
 		}
 	}()
+
 	trust := export.TLS{CAFile: filepath.Join(dir, "ca.pem")}
 	ca := pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: web.Certificate().Raw})
 	if err := os.WriteFile(trust.CAFile, ca, 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	r.exports = []export.Config{{Name: "file", File: filepath.Join(dir, "audit.jsonl")},
 		{Name: "syslog", Syslog: syslog.Addr().String(), TLS: trust},
 		{Name: "ocsf", OCSF: web.URL + "/ocsf", TLS: trust}, {Name: "otlp", OTLP: web.URL + "/otlp", TLS: trust}}
@@ -76,7 +80,7 @@ func (r *receivers) has(e export.Config, text string) bool {
 	return bytes.Contains(r.got[e.Name], []byte(text))
 }
 
-func TestTheLogOfAFormerNodeIsProvedExportedAndOutlivesTheMesh(t *testing.T) {
+func TestFormerNodeAuditLogIsVerifiedExportedAndRestored(t *testing.T) {
 	t.Parallel()
 	siem := startReceivers(t)
 	mesh := nodetest.Start(t, "eu-west")
@@ -85,10 +89,12 @@ func TestTheLogOfAFormerNodeIsProvedExportedAndOutlivesTheMesh(t *testing.T) {
 		Key: mesh.IssueKey("agg", func(r *iapmeshv1.IssueKeyRequest) {
 			r.Grants = []iapmeshv1.Role{iapmeshv1.Role_ROLE_AGGREGATOR}
 		})})
+
 	us := nodetest.NodeOptions{Region: "us"}
 	stays, gone, stolen := mesh.AddNodeWith("stays", us), mesh.AddNodeWith("gone", us), mesh.AddNodeWith("stolen", us)
 	id, stolenID := gone.NodeID(), stolen.NodeID()
 	gone.EventuallyServes(control.SignIn("ana@example.com"))
+
 	for _, r := range []*nodetest.Region{gone, stolen} {
 		r.Stop()
 		if err := r.Leave(t.Context()); err != nil {
@@ -96,46 +102,50 @@ func TestTheLogOfAFormerNodeIsProvedExportedAndOutlivesTheMesh(t *testing.T) {
 		}
 	}
 	awaitFormer(mesh, id, stolenID)
-	// The aggregator of eu-west has only copies.
-	proved := func(when string) {
+
+	// The aggregator in eu-west has only copies of these records.
+	awaitVerified := func(when string) {
 		mesh.Eventually("the proof "+when, func() bool {
 			proof := scenario.ProveLog(t, mesh, id)
 			return proof.Complete && len(proof.Runs) > 0 && proof.Runs[0].Proved > 1
 		})
 	}
-	proved("after the move")
+	awaitVerified("after the move")
 
 	aggregator.Stop()
 	aggregator.Configure(func(c *node.Config) { c.Audit.Export = siem.exports })
 	aggregator.Start()
 	aggregator.AwaitReady()
+
 	records := aggregator.Records(&iapmeshv1.QueryRequest{Node: id, Limit: 100})
 	at := slices.IndexFunc(records, func(r *iapmeshv1.QueryResponse) bool { return scenario.Decode(t, r).Decision == audit.Allow })
 	if at < 0 {
-		t.Fatalf("a search finds no decision: %v", records)
+		t.Fatalf("audit records of the former node = %v, want an allowed decision among them", records)
 	}
+
 	for _, e := range siem.exports {
 		mesh.Eventually("the decision in the export "+e.Name, func() bool { return siem.has(e, records[at].Id) })
 		if siem.has(e, string(audit.KindForged)) {
-			t.Errorf("the export %s calls a record forged", e.Name)
+			t.Errorf("the export %s marks a record as forged, want none", e.Name)
 		}
 	}
 
-	// The mesh is created again, with an aggregator that has nothing yet.
+	// Restore into a new mesh, whose aggregator starts without any records.
 	saved := mesh.Save("mesh.snapshot")
 	stays.Stop()
 	control.Stop()
 	control.Rebootstrap(saved, keyring.Denial{Kind: keyring.DenyNode, Value: stolenID, Source: keyring.FromAuditLog})
 	control.Start()
 	mesh.Confirm(stays.Config().Name)
-	proved("in the new mesh")
+	awaitVerified("in the new mesh")
+
 	for path, want := range map[string]bool{state.FormerPath(id): true, state.NodePath(id): false,
 		state.FormerPath(stolenID): false, state.NodePath(stolenID): true} {
-		if savedAt(mesh, path) != want {
-			t.Errorf("the new mesh has %s: %t", path, !want)
+		if snapshotHasKey(mesh, path) != want {
+			t.Errorf("the restored mesh has an entry at %s = %t, want %v", path, !want, want)
 		}
 	}
 	if got := stolen.Node().State; got != iapmeshv1.NodeState_NODE_STATE_REVOKED {
-		t.Errorf("the node that was revoked after the snapshot is %s", got)
+		t.Errorf("state of the node that was revoked after the snapshot = %s, want revoked", got)
 	}
 }

@@ -22,24 +22,27 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Whoever finds the raft directory damaged removes it: the leader sends the node what it needs.
-func TestAControlNodeComesBackWithoutItsState(t *testing.T) {
+// An operator who finds the raft directory damaged deletes it, and the leader then sends the node the state
+// again.
+func TestControlNodeRecoversFromDeletedRaftDirectory(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
-	empty := mesh.In("eu-west") // it created the mesh, and met the others later
+	empty := mesh.In("eu-west") // this node created the mesh, and the others joined later
 	ana := empty.SignIn("ana@example.com")
+
 	empty.Stop()
 	if err := os.RemoveAll(filepath.Join(empty.DataDir(), "raft")); err != nil {
 		t.Fatal(err)
 	}
+
 	empty.Start()
 	empty.AwaitReady()
 	mesh.AwaitVoters()
 	empty.Serves(ana, http.StatusOK)
 }
 
-// awaitReach waits until every node remembers how far the log of a control node has come since it was
-// started. before is what it reported until then: the leader may know nothing newer yet.
+// awaitReach waits until every node has stored the Raft log index that control node r has reached since its
+// last start. before is the index that r reported before that start, which the leader may still be showing.
 func awaitReach(mesh *nodetest.Mesh, r *nodetest.Region, before uint64) {
 	id, saves, at := r.NodeID(), 0, store.Revision{}
 	mesh.Eventually("the mesh remembers how far the log of "+r.Name+" has come", func() bool {
@@ -55,7 +58,8 @@ func awaitReach(mesh *nodetest.Mesh, r *nodetest.Region, before uint64) {
 		var reach iapmeshv1.LogReach
 		return proto.Unmarshal(entries[i].Value, &reach) == nil && reach.Index[id] == reported
 	})
-	mesh.Eventually("every node has that", func() bool {
+
+	mesh.Eventually("every node has the revision that records the log index", func() bool {
 		status, err := mesh.TryStatus()
 		return err == nil && !slices.ContainsFunc(status.Nodes, func(n *iapmeshv1.NodeStatus) bool {
 			return state.RevisionOf(n.Report.GetRevision()).Before(at)
@@ -63,22 +67,26 @@ func awaitReach(mesh *nodetest.Mesh, r *nodetest.Region, before uint64) {
 	})
 }
 
-// The virtual machine of one control node is put back to last night's snapshot while another one is down and
-// the third one restarts. Both that run have not heard that bob was blocked since.
-func TestADiskThatIsPutBackUnblocksNobody(t *testing.T) {
+// One control node's virtual machine is rolled back to an earlier snapshot while a second node is down, and
+// then the third node stops. Neither of the two nodes that then run knows that Bob was blocked in the
+// meantime, so they must not elect a leader.
+func TestRolledBackDiskDoesNotUnblockUser(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	whole, rolled, away := mesh.In("eu-west"), mesh.In("us-east"), mesh.In("ap-south")
 	bob := whole.SignIn("bob@example.com")
+
 	before := mesh.Node(rolled.Config().Name).Report.GetLogReached()
 	rolled.Stop()
 	putBack := rolled.CopyDisk()
 	rolled.Start()
 	rolled.AwaitReady()
 	awaitReach(mesh, rolled, before)
+
 	away.Stop()
 	mesh.Block(bob.Subject)
 	rolled.EventuallyRefuses(bob)
+
 	rolled.Stop()
 	whole.Stop()
 	putBack()
@@ -86,12 +94,13 @@ func TestADiskThatIsPutBackUnblocksNobody(t *testing.T) {
 	away.Start()
 	rolled.Start()
 	if err := rolled.AwaitEnd(); !errors.Is(err, raftstore.ErrOutdated) {
-		t.Fatalf("the node whose disk was put back: %v", err)
+		t.Fatalf("the node with the rolled-back disk exited with %v, want ErrOutdated", err)
 	}
+
 	rolled.Start()
-	mesh.Eventually("it says what it waits for",
+	mesh.Eventually("the rolled-back node reports that it is waiting for a leader",
 		func() bool { return strings.Contains(rolled.Unready(), "is waiting for a leader") })
-	mesh.Eventually("the other one says it, too", func() bool {
+	mesh.Eventually("the other running node reports that the rolled-back node lost state", func() bool {
 		client, err := mesh.Profile().Dial()
 		if err != nil {
 			t.Fatal(err)
@@ -103,7 +112,7 @@ func TestADiskThatIsPutBackUnblocksNobody(t *testing.T) {
 				return err
 			})
 		if !fault.Is(err, fault.Unavailable) {
-			t.Fatalf("status without a leader: %v", err)
+			t.Fatalf("GetStatus without a leader: got error %v, want Unavailable", err)
 		}
 		return strings.Contains(err.Error(), rolled.Config().Name+" lost part of the state")
 	})
@@ -113,7 +122,7 @@ func TestADiskThatIsPutBackUnblocksNobody(t *testing.T) {
 		for _, r := range mesh.Regions() {
 			r.AwaitReady()
 			r.EventuallyRefuses(bob)
-			blocks(t, mesh, r, "bob@example.com")
+			requireSignInBlocked(t, mesh, r, "bob@example.com")
 		}
 		rolled.Stop()
 		rolled.Start()

@@ -29,9 +29,9 @@ import (
 
 // impostor is a mock control node that tells every caller that it is revoked.
 type impostor struct {
-	ca      *snapshotfile.Snapshot             // its active CA signs the certificate
-	key     ed25519.PrivateKey                 // nil: a new one
-	id      string                             // empty: the id of the key
+	ca      *snapshotfile.Snapshot             // the snapshot whose active CA signs the impostor's certificate
+	key     ed25519.PrivateKey                 // if nil, a new key is generated
+	id      string                             // if empty, the node ID is derived from key
 	restore *iapmeshv1.AnnounceRestoreResponse // may be nil
 
 	asked atomic.Int32
@@ -130,6 +130,7 @@ func TestImpostorsCannotStopProxy(t *testing.T) {
 	config := revoked.Config()
 	revokedID, err := identity.Read(t.Context(), config.SealedDirectory())
 	noError(t, err)
+
 	retired := mesh.Open(mesh.Save("retired.snapshot"))
 	activateNextCA(mesh)
 	active := mesh.Open(mesh.Save("active.snapshot"))
@@ -162,6 +163,7 @@ func TestImpostorsCannotStopProxy(t *testing.T) {
 			"a revoked control node": {ca: active, key: revokedID.NodeKey()},
 		},
 	}
+
 	ana := running.SignIn("ana@example.com")
 	restarted.EventuallyServes(ana)
 	for proxy, servers := range impostors {
@@ -171,14 +173,16 @@ func TestImpostorsCannotStopProxy(t *testing.T) {
 			proxy.Configure(func(c *node.Config) { c.Join.Addresses = append(c.Join.Addresses, address) })
 		}
 	}
+
 	running.Start()
-	for _, name := range []string{"first", "second"} { // by the second change, it has had a pong, too
+	for _, name := range []string{"first", "second"} { // by the second change, the proxy has also received a pong
 		mesh.IssueKey(name, nil)
 		at := state.RevisionOf(mesh.Status().Revision)
-		mesh.Eventually("the proxy follows", func() bool {
+		mesh.Eventually("the running proxy has applied the change", func() bool {
 			return !state.RevisionOf(mesh.Node("running-1").GetReport().GetRevision()).Before(at)
 		})
 	}
+
 	mesh.In("eu-west").Stop()
 	restarted.Start()
 

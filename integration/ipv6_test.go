@@ -14,13 +14,14 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-func TestAMeshOverIPv6(t *testing.T) {
+func TestMeshWorksOverIPv6(t *testing.T) {
 	t.Parallel()
 	if l, err := (&net.ListenConfig{}).Listen(t.Context(), "tcp", "[::1]:0"); err != nil {
 		t.Skip("this machine has no IPv6")
 	} else {
 		l.Close()
 	}
+
 	mesh := nodetest.StartOn(t, "::1", "eu-west", "us-east", "ap-south")
 	eu, us := mesh.In("eu-west"), mesh.In("us-east")
 	edge := mesh.AddNodeWith("edge", nodetest.NodeOptions{Region: "us-east"})
@@ -52,6 +53,7 @@ func TestAMeshOverIPv6(t *testing.T) {
 	})
 	eu.Start()
 	eu.AwaitReady()
+
 	for name, tc := range map[string]struct {
 		from, chain string
 		status      int
@@ -65,7 +67,7 @@ func TestAMeshOverIPv6(t *testing.T) {
 		"elsewhere with brackets": {"2001:db8:1::1", "[2001:db8:3::7]:51000", 403, ""},
 	} {
 		client := ana.Client(func(ctx context.Context) (net.Conn, error) {
-			return balanced(ctx, tc.from, eu.Config().Advertise.Proxy)
+			return dialWithProxyHeader(ctx, tc.from, eu.Config().Advertise.Proxy)
 		})
 		r, err := http.NewRequestWithContext(t.Context(), http.MethodGet, eu.URL(nodetest.EchoHost, "/whoami"), nil)
 		if err != nil {
@@ -74,38 +76,42 @@ func TestAMeshOverIPv6(t *testing.T) {
 		if tc.chain != "" {
 			r.Header.Set("X-Forwarded-For", tc.chain)
 		}
+
 		res, err := client.Do(r)
 		if err != nil {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: the request failed: %v", name, err)
 			continue
 		}
 		text, err := io.ReadAll(res.Body)
 		res.Body.Close()
 		if err != nil || res.StatusCode != tc.status || !strings.Contains(string(text), `"`+tc.forwarded) {
-			t.Errorf("%s: %s %s: %v, want %d and %q", name, res.Status, text, err, tc.status, tc.forwarded)
+			t.Errorf("%s: got %s with body %q (error: %v), want %d and the forwarded addresses %q",
+				name, res.Status, text, err, tc.status, tc.forwarded)
 		}
 	}
 
 	plain := http.Transport{DialContext: func(ctx context.Context, _, address string) (net.Conn, error) {
-		return balanced(ctx, "2001:db8:2::7", address)
+		return dialWithProxyHeader(ctx, "2001:db8:2::7", address)
 	}}
 	at := strings.Replace(eu.Config().Listen.HTTP, "[::]", "[::1]", 1)
 	r, err := http.NewRequestWithContext(t.Context(), http.MethodGet, "http://"+at+"/a", nil)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	res, err := plain.RoundTrip(r)
 	if err != nil {
 		t.Fatal(err)
 	}
 	res.Body.Close()
 	if got := res.Header.Get("Location"); got != "https://[::1]/a" {
-		t.Errorf("redirected to %s", got)
+		t.Errorf("redirect from the plain HTTP listener = %q, want https://[::1]/a", got)
 	}
 }
 
-// balanced connects as a load balancer does for a user.
-func balanced(ctx context.Context, user, address string) (net.Conn, error) {
+// dialWithProxyHeader connects to address as a load balancer would, and sends a PROXY header that names the
+// user's IP address.
+func dialWithProxyHeader(ctx context.Context, user, address string) (net.Conn, error) {
 	c, err := new(net.Dialer).DialContext(ctx, "tcp", address)
 	if err == nil {
 		_, err = io.WriteString(c, "PROXY TCP6 "+user+" 2001:db8::1 51000 443\r\n")

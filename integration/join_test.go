@@ -25,14 +25,14 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// joiners asks a mesh for admission without running a node.
+// joiners sends join requests to a mesh without running any node.
 type joiners struct {
 	mesh   *nodetest.Mesh
 	secret keyring.ProvisioningSecret
 	log    io.Writer
 }
 
-// newJoiners issues a key for proxies of so many uses.
+// newJoiners issues a provisioning key for proxies with the given maximum number of uses.
 func newJoiners(t *testing.T, mesh *nodetest.Mesh, uses uint32) *joiners {
 	t.Helper()
 	secret := mesh.NewSecret()
@@ -40,7 +40,8 @@ func newJoiners(t *testing.T, mesh *nodetest.Mesh, uses uint32) *joiners {
 	return &joiners{mesh, secret, io.Discard}
 }
 
-// join asks for a node of its own, by clock; it asks the regions in the order given.
+// join requests admission for a new node that uses the given clock. It contacts the regions in the given
+// order.
 func (j *joiners) join(
 	ctx context.Context, name string, clock func() time.Time, regions ...*nodetest.Region,
 ) (*enroll.Enrollment, error) {
@@ -50,6 +51,7 @@ func (j *joiners) join(
 	if err := errors.Join(err, err2, err3); err != nil {
 		return nil, err
 	}
+
 	r := enroll.Request{
 		Secret: j.secret, NodeKey: nodeKey, SessionKey: sessionKey, SealingKey: sealing.PublicKey(), Name: name,
 		Region: "eu-west",
@@ -64,15 +66,16 @@ func (j *joiners) join(
 	return enroll.Join(ctx, r)
 }
 
-// record is the key as the leader has it, and the nodes under it.
+// record returns the leader's record of the key, and the nodes that joined with it.
 func (j *joiners) record() *iapmeshv1.GetKeyResponse { return j.mesh.Key(j.secret.ID()) }
 
-func TestTenJoinersRaceForThreeUsesByThreeControlNodes(t *testing.T) {
+func TestConcurrentJoinsDoNotExceedKeyMaxUses(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	j := newJoiners(t, mesh, 3)
 	ctx, cancel := context.WithTimeout(t.Context(), nodetest.Patience)
 	defer cancel()
+
 	outcomes := make([]error, 10)
 	regions := mesh.Regions()
 	var racing sync.WaitGroup
@@ -83,15 +86,17 @@ func TestTenJoinersRaceForThreeUsesByThreeControlNodes(t *testing.T) {
 		})
 	}
 	racing.Wait()
+
 	admitted := map[string]bool{}
 	var key *iapmeshv1.GetKeyResponse
-	mesh.Eventually("the key is used up, also in the view of a leader that is new", func() bool {
+	mesh.Eventually("the key is exhausted, even if a new leader answers", func() bool {
 		key = j.record()
 		return key.Key.State == iapmeshv1.KeyState_KEY_STATE_EXHAUSTED
 	})
 	for _, use := range key.Key.RecentUses {
 		admitted[use.Name] = true
 	}
+
 	won := 0
 	for i, err := range outcomes {
 		name := fmt.Sprint("racer-", i)
@@ -99,32 +104,34 @@ func TestTenJoinersRaceForThreeUsesByThreeControlNodes(t *testing.T) {
 		case err == nil:
 			won++
 			if !admitted[name] {
-				t.Errorf("%s was admitted, the key does not say so: %v", name, key.Key.RecentUses)
+				t.Errorf("%s was admitted, but is not among the key's recent uses: %v", name, key.Key.RecentUses)
 			}
 		case !fault.Is(err, fault.Exhausted):
-			t.Errorf("%s: %v, want exhausted", name, err)
+			t.Errorf("join of %s: got error %v, want Exhausted", name, err)
 		default:
-			for winner := range admitted { // told by whom the uses were taken
+			for winner := range admitted { // the error must name the nodes that used up the key
 				if !strings.Contains(err.Error(), "("+winner+") at ") {
-					t.Errorf("%s is not told of %s: %v", name, winner, err)
+					t.Errorf("the join error of %s does not name the admitted node %s: %v", name, winner, err)
 				}
 			}
 		}
 	}
+
 	if won != 3 || key.Key.Uses != 3 || len(key.Nodes) != 3 {
-		t.Errorf("%d were admitted; the key: %v, %d nodes", won, key.Key, len(key.Nodes))
+		t.Errorf("%d joins succeeded, key = %v, nodes under the key = %d; want 3 joins, 3 uses and 3 nodes",
+			won, key.Key, len(key.Nodes))
 	}
 }
 
-// Whoever is in the midst of a handshake when the leader is lost gets its node all the same, and no use is
-// burnt for it.
-func TestJoinsGoOnWhenTheLeaderIsLost(t *testing.T) {
+// A join that is in progress when the leader is lost still succeeds, and consumes only one use of the key.
+func TestJoinsSucceedWhenLeaderIsLost(t *testing.T) {
 	t.Parallel()
 	const many = 8
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	j := newJoiners(t, mesh, 0)
 	ctx, cancel := context.WithTimeout(t.Context(), nodetest.Patience)
 	defer cancel()
+
 	leader := mesh.Leader()
 	var others []*nodetest.Region
 	for _, r := range mesh.Regions() {
@@ -132,6 +139,7 @@ func TestJoinsGoOnWhenTheLeaderIsLost(t *testing.T) {
 			others = append(others, r)
 		}
 	}
+
 	begun := make(chan struct{}, many)
 	outcomes := make([]error, many)
 	var joining sync.WaitGroup
@@ -142,82 +150,88 @@ func TestJoinsGoOnWhenTheLeaderIsLost(t *testing.T) {
 		})
 		if i == many/2 {
 			<-begun
-			mesh.Cut(leader.Name) // with half of them under way
+			mesh.Cut(leader.Name) // cut the leader off while half of the joins are in progress
 		}
 	}
 	joining.Wait()
 	mesh.Heal(leader.Name)
+
 	for i, err := range outcomes {
 		if err != nil {
-			t.Errorf("late-%d: %v", i, err)
+			t.Errorf("join of late-%d during the loss of the leader: got error %v, want success", i, err)
 		}
 	}
+
 	var key *iapmeshv1.GetKeyResponse
-	mesh.Eventually("whoever is asked, the healed one too, knows of every join", func() bool {
+	mesh.Eventually("the key lists every joined node, whichever control node answers", func() bool {
 		key = j.record()
 		return len(key.Nodes) >= many
 	})
 	if key.Key.Uses != many || len(key.Nodes) != many {
-		t.Errorf("%d uses for %d nodes, want %d of each", key.Key.Uses, len(key.Nodes), many)
+		t.Errorf("the key has %d uses and %d nodes, want %d of each", key.Key.Uses, len(key.Nodes), many)
 	}
 }
 
-// A joiner's clock decides nothing but whether it believes the server's certificate; one that is too far off
-// is told so.
-func TestJoiningWithAWrongClock(t *testing.T) {
+// A joining node's clock matters only for validating the server's certificate. If the clock is too far off,
+// the error says so.
+func TestJoinToleratesSmallClockSkewAndExplainsLargeSkew(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	j := newJoiners(t, mesh, 0)
+
 	for name, off := range map[string]time.Duration{"behind": -5 * time.Minute, "ahead": 23 * time.Hour} {
 		clock := func() time.Time { return time.Now().Add(off) }
 		if _, err := j.join(t.Context(), "clock-"+name, clock, mesh.In("eu-west")); err != nil {
-			t.Errorf("%v off: %v", off, err)
+			t.Errorf("join with the clock off by %v: got error %v, want success", off, err)
 		}
 	}
+
 	for _, off := range []time.Duration{-30 * time.Minute, 26 * time.Hour} {
 		clock := func() time.Time { return time.Now().Add(off) }
 		_, err := j.join(t.Context(), "clock-wrong", clock, mesh.In("eu-west"))
 		if !fault.Is(err, fault.Unauthenticated) ||
 			!strings.Contains(err.Error(), "check the clock") {
-			t.Errorf("%v off: %v, want to be told of the clock", off, err)
+			t.Errorf("join with the clock off by %v: got error %v, want Unauthenticated with \"check the clock\"", off, err)
 		}
 	}
+
 	if key := j.record(); key.Key.Uses != 2 {
-		t.Errorf("%d uses: one that was never asked for was counted", key.Key.Uses)
+		t.Errorf("uses of the key = %d, want 2: joins that failed because of the clock must not count", key.Key.Uses)
 	}
 }
 
-// endsAt ends a context when a text is logged.
-type endsAt struct {
+// cancelOnLog is a log writer that cancels a context when a line contains the given text.
+type cancelOnLog struct {
 	text string
 	end  func()
 }
 
-func (e endsAt) Write(line []byte) (int, error) {
+func (e cancelOnLog) Write(line []byte) (int, error) {
 	if strings.Contains(string(line), e.text) {
 		e.end()
 	}
 	return len(line), nil
 }
 
-func TestANodeThatWaitsToReplaceAnotherSaysWhy(t *testing.T) {
+func TestJoinWaitingToReplaceNodeLogsReason(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	ctx, cancel := context.WithTimeout(t.Context(), nodetest.Patience)
 	defer cancel()
-	j := &joiners{mesh, mesh.NewSecret(), endsAt{"replaces it once it has been silent for 1h", cancel}}
+	j := &joiners{mesh, mesh.NewSecret(), cancelOnLog{"replaces it once it has been silent for 1h", cancel}}
 	mesh.Issue("fleet", j.secret.PublicKey(), func(r *iapmeshv1.IssueKeyRequest) {
 		r.MaxUses, r.ReplaceAfter = new(uint32), durationpb.New(time.Hour)
 	})
+
 	if _, err := j.join(ctx, "web1", time.Now, mesh.Regions()[0]); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := j.join(ctx, "web1", time.Now, mesh.Regions()[0]); !errors.Is(err, context.Canceled) {
-		t.Errorf("it did not log why it waits: %v", err)
+		t.Errorf("second join under the same name: got error %v, want context.Canceled after it logged why it waits", err)
 	}
 }
 
-func TestARebuiltControlNodeReplacesTheOldOneAndVotes(t *testing.T) {
+func TestRebuiltControlNodeReplacesOldVoter(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	key := mesh.IssueKey("controls", func(r *iapmeshv1.IssueKeyRequest) {
@@ -227,13 +241,16 @@ func TestARebuiltControlNodeReplacesTheOldOneAndVotes(t *testing.T) {
 	control := nodetest.NodeOptions{Key: key, Roles: []string{"control"}}
 	other, rebuilt := mesh.AddNodeWith("us-east", control), mesh.AddNodeWith("ap-south", control)
 	mesh.AwaitVoters()
+
 	old := rebuilt.NodeID()
 	rebuilt.Stop()
 	rebuilt.Wipe(mesh.In("eu-west"))
 	rebuilt.Configure(func(c *node.Config) {
 		c.Join.Key, c.Join.Timeout = node.Credential{File: key.File}, node.Duration(5*time.Second)
 	})
-	// On a busy machine the leader may change, and the next one begins to count anew.
+
+	// Retry, because on a busy machine the leader may change, and a new leader restarts the replace_after
+	// timer.
 	mesh.Eventually("the new node joins", func() bool {
 		for range keyring.MinReplaceAfter/keyring.LiveWithin + 1 {
 			mesh.OutlastSilence()
@@ -250,6 +267,7 @@ func TestARebuiltControlNodeReplacesTheOldOneAndVotes(t *testing.T) {
 		}
 		return left && voters == 3
 	})
+
 	other.Stop()
 	mesh.IssueKey("by-its-vote", nil)
 }

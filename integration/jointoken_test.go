@@ -29,7 +29,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestStrangersWithTheKeyUseUpNoRateOfRealNodes(t *testing.T) {
+func TestRejectedJoinsDoNotConsumeRateLimitOfValidNodes(t *testing.T) {
 	t.Parallel()
 	loopback.Require(t, "127.0.2.1")
 	mesh, platform := nodetest.Start(t, "eu-west"), platformtest.Start(t)
@@ -39,7 +39,8 @@ func TestStrangersWithTheKeyUseUpNoRateOfRealNodes(t *testing.T) {
 		r.TokenRule = &iapmeshv1.TokenRule{Issuer: platform.URL, Keys: platform.Keys(),
 			Claims: []*iapmeshv1.TokenClaim{{Name: "sub", Values: []string{platformtest.Subject}}}}
 	}).TokenRule
-	// Each asks from an address of its own, and gives up when it meets a limit.
+
+	// Each join comes from its own source address, and gives up when it hits a rate limit.
 	join := func(source int, token string) (limited bool, err error) {
 		ctx, cancel := context.WithTimeout(t.Context(), nodetest.Patience)
 		defer cancel()
@@ -54,27 +55,30 @@ func TestStrangersWithTheKeyUseUpNoRateOfRealNodes(t *testing.T) {
 		_, err = enroll.Join(ctx, r)
 		return limited, err
 	}
+
 	used := platform.Pod(rule.Audience, mesh.Now(), nil)
 	if _, err := join(1, used); err != nil {
 		t.Fatal(err)
 	}
+
 	var strangers sync.WaitGroup
-	for i := range 120 { // more than the burst of a key, of both kinds
+	for i := range 120 { // more than a key's burst, both without a token and with a used token
 		strangers.Go(func() {
 			if _, err := join(10+i, []string{"", used}[i%2]); err == nil {
-				t.Error("a stranger has joined")
+				t.Error("a join without a fresh token succeeded, want it refused")
 			}
 		})
 	}
 	strangers.Wait()
+
 	for i := range 5 {
 		if limited, err := join(2+i, platform.Pod(rule.Audience, mesh.Now(), nil)); limited || err != nil {
-			t.Errorf("a real node: %v", err)
+			t.Errorf("join with a valid token: rate-limited = %v, error = %v; want success without a rate limit", limited, err)
 		}
 	}
 }
 
-// onLimit is a log that calls itself when a join has met a rate limit.
+// onLimit is a log writer that calls the function when a join logs that it has hit a rate limit.
 type onLimit func()
 
 func (f onLimit) Write(line []byte) (int, error) {
@@ -84,13 +88,14 @@ func (f onLimit) Write(line []byte) (int, error) {
 	return len(line), nil
 }
 
-func TestAJoinOverTheEntranceNeedsTheTokenAndTheAddress(t *testing.T) {
+func TestJoinThroughEntranceRequiresTokenAndAllowedAddress(t *testing.T) {
 	t.Parallel()
 	loopback.Require(t, "127.0.0.9")
 	mesh, platform := nodetest.Start(t, "eu-west"), platformtest.Start(t)
 	eu, front := mesh.In("eu-west"), mesh.AddNode("front", "proxy")
 	balance, name := behindBalancer(front), front.Config().Listen.Proxy
 	mesh.Apply(scenario.WithEntrance(mesh, name))
+
 	secret := mesh.NewSecret().AsPublic()
 	rule := mesh.Issue("plant", secret.PublicKey(), func(r *iapmeshv1.IssueKeyRequest) {
 		r.Private, r.Grants, r.Regions, r.RouteSelector = true, nil, []string{"plant"}, "echo"
@@ -99,6 +104,7 @@ func TestAJoinOverTheEntranceNeedsTheTokenAndTheAddress(t *testing.T) {
 		r.TokenRule = &iapmeshv1.TokenRule{Issuer: platform.URL, Keys: platform.Keys(),
 			Claims: []*iapmeshv1.TokenClaim{{Name: "sub", Values: []string{platformtest.Subject}}}}
 	}).TokenRule
+
 	join := func(from, token string) error {
 		client, err := entrance.NewClient(entrance.ClientConfig{Address: name,
 			NetDial: func(context.Context, string, string) (net.Conn, error) { return balance(from) }})
@@ -111,17 +117,18 @@ func TestAJoinOverTheEntranceNeedsTheTokenAndTheAddress(t *testing.T) {
 		_, err = enroll.Join(t.Context(), r)
 		return err
 	}
+
 	token := platform.Pod(rule.Audience, mesh.Now(), nil)
 	for _, tc := range []struct{ from, token, says string }{
 		{"203.0.113.7", "", "token"},
 		{"203.0.113.7", platform.Pod("another", mesh.Now(), nil), "audience"},
 		{"198.51.100.7", token, "source_cidrs: 198.51.100.7"},
-		{"203.0.113.7", token, ""}, // the refusal has not used it up
+		{"203.0.113.7", token, ""}, // the previous refusal must not have used up the token
 	} {
 		err := join(tc.from, tc.token)
 		got := fmt.Sprint(err)
 		if (err == nil) != (tc.says == "") || !strings.Contains(got, tc.says) {
-			t.Errorf("from %s: %v, want %q", tc.from, err, tc.says)
+			t.Errorf("join from %s: got error %v, want one that contains %q (success if that is empty)", tc.from, err, tc.says)
 		}
 	}
 
@@ -131,15 +138,16 @@ func TestAJoinOverTheEntranceNeedsTheTokenAndTheAddress(t *testing.T) {
 		os.WriteFile(tokenFile, []byte(platform.Pod(rule.Audience, mesh.Now(), nil)), 0o600)); err != nil {
 		t.Fatal(err)
 	}
+
 	plant := mesh.AddNodeWith("plant", nodetest.NodeOptions{Key: key, Token: node.JoinToken{File: tokenFile},
 		DialOut: true, Entrance: eu.Config().Listen.Proxy})
 	eu.EventuallyServes(eu.SignIn("ana@example.com"))
 	if record := plant.Node().String(); !strings.Contains(record, platformtest.Subject) {
-		t.Errorf("its record does not say who vouched: %s", record)
+		t.Errorf("node record = %s, want it to name the token's subject", record)
 	}
 }
 
-// newJoin is the request of a new proxy with a token.
+// newJoin returns the join request of a new proxy that presents a token.
 func newJoin(secret keyring.ProvisioningSecret, name, region, token string) enroll.Request {
 	_, nodeKey, _ := ed25519.GenerateKey(nil)
 	_, sessionKey, _ := ed25519.GenerateKey(nil)

@@ -27,15 +27,16 @@ func certificateEnd(r *nodetest.Region) time.Time {
 	return time.Unix(int64(seconds), 0)
 }
 
-// awaitCertificate waits until the node has a certificate that was issued at the right time plus off.
+// awaitCertificate waits until the node has a certificate that was issued at the mesh's time plus off.
 func awaitCertificate(mesh *nodetest.Mesh, r *nodetest.Region, off time.Duration) {
-	mesh.Eventually("a certificate by the new time", func() bool {
+	mesh.Eventually("the node has a certificate that matches its new clock", func() bool {
 		left := certificateEnd(r).Sub(mesh.Now().Add(off))
 		return left > keyring.NodeCertLife-time.Hour && left < keyring.NodeCertLife+time.Hour
 	})
 }
 
-// awaitJumpWarning waits until status answers, and warns of a jump in these words; empty: of none.
+// awaitJumpWarning waits until the mesh's status has a clock jump warning that contains text. If text is
+// empty, it waits until there is no such warning.
 func awaitJumpWarning(mesh *nodetest.Mesh, text string) {
 	mesh.Eventually("the warning of a jump: "+text, func() bool {
 		status, err := mesh.TryStatus()
@@ -46,8 +47,8 @@ func awaitJumpWarning(mesh *nodetest.Mesh, text string) {
 	})
 }
 
-// keepingAMonth gives the first node a retention.
-func keepingAMonth(mesh *nodetest.Mesh) *nodetest.Region {
+// restartWithMonthRetention restarts the first node with an audit retention of 30 days, and returns it.
+func restartWithMonthRetention(mesh *nodetest.Mesh) *nodetest.Region {
 	r := mesh.In("eu-west")
 	r.Stop()
 	r.Configure(func(c *node.Config) { c.Audit.Keep = resource.Duration(30 * oneDay) })
@@ -61,10 +62,10 @@ func signInRecords(mesh *nodetest.Mesh) int {
 	return len(mesh.Records(&iapmeshv1.QueryRequest{Kind: "sign_in"}))
 }
 
-func TestALoneNodeRecoversFromAWrongClock(t *testing.T) {
+func TestSingleNodeRecoversFromWrongClock(t *testing.T) {
 	t.Parallel()
-	running := (*nodetest.Region).Jump
-	stopped := func(r *nodetest.Region, d time.Duration) {
+	jumpWhileRunning := (*nodetest.Region).Jump
+	jumpWhileStopped := func(r *nodetest.Region, d time.Duration) {
 		r.Stop()
 		r.Jump(d)
 		r.Start()
@@ -73,19 +74,19 @@ func TestALoneNodeRecoversFromAWrongClock(t *testing.T) {
 		off        time.Duration
 		begin, end func(*nodetest.Region, time.Duration)
 	}{
-		"a day ahead":                        {oneDay, running, running},
-		"45 days ahead at boot":              {45 * oneDay, stopped, running},
-		"400 days ahead, right after a boot": {400 * oneDay, running, stopped},
-		"a day behind":                       {-oneDay, running, running},
+		"a day ahead":                        {oneDay, jumpWhileRunning, jumpWhileRunning},
+		"45 days ahead at boot":              {45 * oneDay, jumpWhileStopped, jumpWhileRunning},
+		"400 days ahead, right after a boot": {400 * oneDay, jumpWhileRunning, jumpWhileStopped},
+		"a day behind":                       {-oneDay, jumpWhileRunning, jumpWhileRunning},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			mesh := nodetest.Start(t, "eu-west")
-			eu := keepingAMonth(mesh)
+			eu := restartWithMonthRetention(mesh)
 			ana, bob := eu.SignIn("ana@example.com"), eu.SignIn("bob@example.com")
 			mesh.Revoke(bob)
 			ca := mesh.Authorities()[0].Authority.Serial
-			mesh.Eventually("that the sign-ins are stored", func() bool { return signInRecords(mesh) >= 2 })
+			mesh.Eventually("the audit log has both sign-ins", func() bool { return signInRecords(mesh) >= 2 })
 
 			tc.begin(eu, tc.off)
 			switch {
@@ -94,15 +95,15 @@ func TestALoneNodeRecoversFromAWrongClock(t *testing.T) {
 			case tc.off < keyring.AdminLife:
 				awaitCertificate(mesh, eu, tc.off)
 				awaitJumpWarning(mesh, "postponed until 2")
-			default: // the administrator's credential has expired by that clock
+			default: // by the node's clock, the administrator's credential has expired, so the status is unavailable
 				awaitCertificate(mesh, eu, tc.off)
-				mesh.Eventually("that /readyz warns", func() bool {
+				mesh.Eventually("/readyz warns that the clock has jumped forward", func() bool {
 					_, body := eu.Health()
 					return strings.Contains(body, "the clock has jumped forward")
 				})
 			}
 			if status := ana.Poll(eu, nodetest.EchoHost, "/whoami"); status == http.StatusOK {
-				t.Error("a session counts that is not valid by the node's clock")
+				t.Error("the node served a session that is not valid by its clock, want the request refused")
 			}
 
 			tc.end(eu, -tc.off)
@@ -112,41 +113,44 @@ func TestALoneNodeRecoversFromAWrongClock(t *testing.T) {
 			eu.Serves(ana, http.StatusOK)
 			eu.Serves(bob, http.StatusUnauthorized)
 			if all := mesh.Authorities(); len(all) != 1 || all[0].Authority.Serial != ca {
-				t.Errorf("the CAs: %v", all)
+				t.Errorf("CAs after the clock was corrected = %v, want only the original CA", all)
 			}
 			if n := signInRecords(mesh); n < 2 {
-				t.Errorf("the audit log has %d sign-ins", n)
+				t.Errorf("the audit log has %d sign-ins after the clock was corrected, want at least 2", n)
 			}
 			if signedIn := mesh.SignedIn(); !slices.ContainsFunc(signedIn, func(s string) bool { return strings.Contains(s, "ana") }) {
-				t.Errorf("signed in: %v", signedIn)
+				t.Errorf("signed-in users after the clock was corrected = %v, want Ana among them", signedIn)
 			}
 		})
 	}
 }
 
-func TestAMachineThatHasSleptRenewsAtOnceAndDeletesLater(t *testing.T) {
+func TestClockJumpRenewsCertificateAtOnceAndDelaysAuditDeletion(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	mesh.In("eu-west").SignIn("ana@example.com")
-	mesh.Eventually("that the sign-in is stored", func() bool { return signInRecords(mesh) > 0 })
-	eu := keepingAMonth(mesh)
+	mesh.Eventually("the audit log has the sign-in", func() bool { return signInRecords(mesh) > 0 })
+	eu := restartWithMonthRetention(mesh)
+
 	eu.Jump(45 * oneDay)
 	awaitCertificate(mesh, eu, 45*oneDay)
 	awaitJumpWarning(mesh, "jumped forward")
+
 	mesh.Drift(clock.Hold)
 	awaitJumpWarning(mesh, "")
-	mesh.Eventually("that old records are deleted", func() bool {
+	mesh.Eventually("audit records past their retention are deleted", func() bool {
 		markers, _ := filepath.Glob(filepath.Join(eu.DataDir(), node.CollectDir, "*", "*", "*.deleted.segment"))
 		return len(markers) > 0
 	})
 }
 
-// Without its file, the node knows by its certificate that a long time has passed.
-func TestAMeshThatWasOffFor500DaysStarts(t *testing.T) {
+// Without clock.json, the node must infer from its certificate that a long time has passed.
+func TestMeshStartsAfterBeingOffFor500Days(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	eu := mesh.In("eu-west")
 	eu.Stop()
+
 	if err := os.Remove(filepath.Join(eu.DataDir(), "clock.json")); err != nil {
 		t.Fatal(err)
 	}
@@ -154,51 +158,58 @@ func TestAMeshThatWasOffFor500DaysStarts(t *testing.T) {
 	eu.Start()
 	awaitCertificate(mesh, eu, 500*oneDay)
 	eu.AwaitReady()
-	eu.Jump(-500 * oneDay) // so that the administrator's credential counts again
+
+	eu.Jump(-500 * oneDay) // move back, so that the administrator's credential is valid again
 	awaitJumpWarning(mesh, "")
 	if all := mesh.Authorities(); len(all) != 1 {
-		t.Errorf("the CA was rotated by a time that nothing has confirmed: %v", all)
+		t.Errorf("CAs = %v, want one: an unconfirmed clock jump must not rotate the CA", all)
 	}
 }
 
-func TestAControlNodeThatCommandsRefuseIsNotReady(t *testing.T) {
+func TestControlNodeUnusableByCLIIsNotReady(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	second := mesh.AddNode("second", "control")
 	mesh.In("eu-west").Stop()
 	second.Jump(2 * oneDay)
-	mesh.Eventually("that it says why", func() bool {
+	mesh.Eventually("/readyz says that the CLI cannot use the node", func() bool {
 		return strings.Contains(second.Unready(), "the CLI cannot use this node")
 	})
 }
 
-func TestAProxyWithAWrongClockKeepsItsCertificate(t *testing.T) {
+func TestProxyWithWrongClockKeepsItsCertificate(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	ana := mesh.In("eu-west").SignIn("ana@example.com")
 	edge := mesh.AddNode("edge", "proxy")
 	end, keys := certificateEnd(edge), len(mesh.SigningKeys())
+
 	edge.Jump(400 * oneDay)
-	mesh.Eventually("that it is not ready", func() bool { return strings.Contains(edge.Unready(), "clock") })
-	mesh.Revoke(mesh.In("eu-west").SignIn("bob@example.com")) // with each new view, it looks what is due
+	mesh.Eventually("the proxy is unready because of its clock", func() bool { return strings.Contains(edge.Unready(), "clock") })
+	mesh.Revoke(mesh.In("eu-west").SignIn("bob@example.com")) // each new view makes the proxy check whether a renewal is due
+
 	edge.Jump(-400 * oneDay)
 	edge.AwaitReady()
 	edge.Serves(ana, http.StatusOK)
+
 	if !certificateEnd(edge).Equal(end) || len(mesh.SigningKeys()) != keys {
-		t.Errorf("its certificate ends at %s, and ended at %s; keys: %v", certificateEnd(edge), end, mesh.SigningKeys())
+		t.Errorf("after the wrong clock, the certificate expires at %s, want still %s; signing keys = %v, want no new ones",
+			certificateEnd(edge), end, mesh.SigningKeys())
 	}
 }
 
-func TestASignedDenialOutlastsAWrongClock(t *testing.T) {
+func TestSignedDenialSurvivesWrongClock(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	edge := mesh.AddNode("edge", "proxy")
 	bob := edge.SignIn("bob@example.com")
 	denial := mesh.SignDenial(keyring.Denial{Kind: keyring.DenySubject, Value: bob.Subject})
 	mesh.In("eu-west").Stop()
+
 	if _, err := edge.Deny(denial); err != nil {
 		t.Fatal(err)
 	}
+
 	edge.Stop()
 	edge.Jump(oneDay)
 	edge.Start()

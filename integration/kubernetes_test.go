@@ -16,8 +16,9 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-// kubectl sends its token once. Both nodes on the way must renew the session by what came with it.
-func TestKubernetesStreamsLastAWorkingDay(t *testing.T) {
+// kubectl sends its token only once, when it opens a stream. Both nodes on the path must renew the session
+// with the renewal secret that came with the token.
+func TestKubernetesStreamsOutlastSessionRenewals(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	here, there := mesh.In("eu-west"), mesh.AddNode("us-east", "proxy")
@@ -53,11 +54,13 @@ func TestKubernetesStreamsLastAWorkingDay(t *testing.T) {
 	for _, c := range client.Jar.Cookies(&url.URL{Scheme: "https", Host: nodetest.EchoHost}) {
 		cookies[c.Name] = c.Value
 	}
+
 	client.Jar, client.Timeout = nil, 0
 	ctx, cancel := context.WithTimeout(t.Context(), 2*nodetest.Patience)
 	defer cancel()
 	token := cookies[session.CookieName]
 	plugin := http.Header{"Authorization": {"Bearer " + token + "~" + cookies[session.RenewalCookie]}}
+
 	exec := func(h http.Header) net.Conn {
 		c, _, err := websocket.Dial(ctx, pods+"/web/exec?command=cat", &websocket.DialOptions{HTTPClient: client,
 			HTTPHeader: h})
@@ -66,18 +69,19 @@ func TestKubernetesStreamsLastAWorkingDay(t *testing.T) {
 		}
 		return websocket.NetConn(ctx, c, websocket.MessageBinary)
 	}
+
 	shell, withoutSecret := exec(plugin), exec(http.Header{"Authorization": {"Bearer " + token}})
 	r, _ := http.NewRequestWithContext(ctx, http.MethodGet, pods+"?watch=true", nil)
 	r.Header = plugin
 	watch, err := client.Do(r)
 	if err != nil || watch.StatusCode != http.StatusOK {
-		t.Fatal(watch, err)
+		t.Fatalf("start the watch: got response %v and error %v, want 200", watch, err)
 	}
 	defer watch.Body.Close()
 
-	ends := func(name string, stream io.Reader) {
+	requireClosed := func(name string, stream io.Reader) {
 		if _, _ = io.Copy(io.Discard, stream); ctx.Err() != nil {
-			t.Fatalf("%s does not end", name)
+			t.Fatalf("%s is still open, want it closed", name)
 		}
 	}
 	const step = 35 * time.Minute
@@ -89,12 +93,12 @@ func TestKubernetesStreamsLastAWorkingDay(t *testing.T) {
 		_, _ = io.WriteString(shell, "s")
 		for name, stream := range map[string]io.Reader{"the watch": watch.Body, "the exec": shell} {
 			if _, err := io.ReadFull(stream, make([]byte, 1)); err != nil {
-				t.Fatalf("%s after %s: %v", name, passed, err)
+				t.Fatalf("read from %s after %s: got error %v, want the stream to stay open", name, passed, err)
 			}
 		}
 	}
-	ends("the exec with only a token", withoutSecret)
+	requireClosed("the exec with only a token", withoutSecret)
 	mesh.Revoke(ana)
-	ends("the watch", watch.Body)
-	ends("the exec", shell)
+	requireClosed("the watch", watch.Body)
+	requireClosed("the exec", shell)
 }

@@ -9,22 +9,24 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-// People sign in once a day: their session is renewed while they work, in whatever region, and the identity
-// provider is asked every hour at least. When it says no, the session ends everywhere.
-func TestASessionLastsWhileTheProviderSaysYes(t *testing.T) {
+// Users sign in once a day: their session is renewed in any region while they work, and the identity
+// provider is consulted at least every hour. When the provider refuses, the session ends everywhere.
+func TestSessionIsRenewedUntilProviderRefuses(t *testing.T) {
 	t.Parallel()
 	// The three proxies renew at nearly the same time. None may make the leader use a refresh token twice.
 	mesh := nodetest.Start(t, "eu-west")
 	regions := []*nodetest.Region{mesh.In("eu-west"), mesh.AddNode("us-east", "proxy"), mesh.AddNode("ap-south", "proxy")}
 	ana := mesh.In("eu-west").SignIn("ana@example.com")
 	bob := mesh.In("us-east").SignIn("bob@example.com")
-	mesh.Eventually("the leader knows who is signed in", func() bool {
+	mesh.Eventually("the leader lists both users as signed in", func() bool {
 		return slices.Equal(mesh.SignedIn(), []string{"ana@example.com", "bob@example.com"})
 	})
+
 	for _, r := range regions {
 		r.EventuallyServes(ana)
 		r.EventuallyServes(bob)
 	}
+
 	for hour := range 6 {
 		mesh.Drift(50 * time.Minute)
 		for _, r := range regions {
@@ -34,14 +36,15 @@ func TestASessionLastsWhileTheProviderSaysYes(t *testing.T) {
 			mesh.DisableAccount("bob@example.com")
 		}
 	}
+
 	if n := mesh.ReusedRefreshTokens(); n != 0 {
-		t.Errorf("%d refresh tokens were used twice", n)
+		t.Errorf("%d refresh tokens were used twice, want none", n)
 	}
 	for _, r := range regions {
 		r.Serves(ana, http.StatusOK)
 		r.Serves(bob, http.StatusUnauthorized)
 	}
 	if users := mesh.SignedIn(); !slices.Equal(users, []string{"ana@example.com"}) {
-		t.Errorf("signed in: %q", users)
+		t.Errorf("signed-in users after Bob's account was disabled = %q, want only Ana", users)
 	}
 }

@@ -13,7 +13,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-// admittedConn calls admitted when the server has answered the client's certificate, before gRPC sends a call.
+// admittedConn calls admitted once the server has accepted the client's certificate, before gRPC sends a
+// call.
 type admittedConn struct {
 	net.Conn
 	admitted func()
@@ -27,17 +28,19 @@ func (c *admittedConn) Write(p []byte) (int, error) {
 
 func (c *admittedConn) Read(p []byte) (int, error) {
 	n, err := c.Conn.Read(p)
-	if c.writes.Load() > 1 { // the first one is the ClientHello
+	if c.writes.Load() > 1 { // the first write is the ClientHello
 		c.admitted()
 	}
 	return n, err
 }
 
-// leaveAfter lets a stopped node leave. Between the handshake and the request, it calls meanwhile.
+// leaveAfter makes a stopped node leave the mesh, and calls meanwhile between the TLS handshake and the
+// request.
 func leaveAfter(t *testing.T, mesh *nodetest.Mesh, r *nodetest.Region, meanwhile func()) error {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), nodetest.Patience)
 	defer cancel()
+
 	connected := make(chan struct{})
 	paused, resume := context.WithCancel(ctx)
 	defer resume()
@@ -45,6 +48,7 @@ func leaveAfter(t *testing.T, mesh *nodetest.Mesh, r *nodetest.Region, meanwhile
 		close(connected)
 		<-paused.Done()
 	})
+
 	dial := func(ctx context.Context, network, address string) (net.Conn, error) {
 		conn, err := new(net.Dialer).DialContext(ctx, network, address)
 		if err != nil {
@@ -52,6 +56,7 @@ func leaveAfter(t *testing.T, mesh *nodetest.Mesh, r *nodetest.Region, meanwhile
 		}
 		return &admittedConn{Conn: conn, admitted: admitted}, nil
 	}
+
 	done := make(chan error, 1)
 	go func() {
 		_, err := node.Leave(ctx, r.Config(), node.Env{Now: mesh.Now, NetDial: dial})
@@ -60,27 +65,29 @@ func leaveAfter(t *testing.T, mesh *nodetest.Mesh, r *nodetest.Region, meanwhile
 	select {
 	case <-connected:
 	case err := <-done:
-		t.Fatalf("Leave ended before it was connected: %v", err)
+		t.Fatalf("Leave returned before it had connected to the leader: %v", err)
 	}
+
 	meanwhile()
 	resume()
 	return <-done
 }
 
-// The leader refuses a node that has left. That also happens if the answer to its first request is lost.
-func TestLeaveFindsOutWhyTheLeaderRefusesIt(t *testing.T) {
+// The leader refuses requests from a node that has already left, which also happens if the response to the
+// node's first Leave request is lost. Leave must tell that case from a revocation.
+func TestLeaveSucceedsIfAlreadyRemovedButFailsIfRevoked(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	gone := mesh.AddNode("gone", "proxy")
 	gone.Stop()
 	if err := leaveAfter(t, mesh, gone, gone.Remove); err != nil {
-		t.Errorf("a node that has left: %v", err)
+		t.Errorf("Leave of a node that was just removed: got error %v, want success", err)
 	}
 
 	revoked := mesh.AddNode("revoked", "proxy")
 	revoked.Stop()
 	err := leaveAfter(t, mesh, revoked, func() { mesh.RevokeNodeWithoutWaiting(revoked.Config().Name) })
 	if !fault.Is(err, fault.Denied) || !strings.Contains(err.Error(), "was revoked at") {
-		t.Errorf("a revoked node: %v", err)
+		t.Errorf("Leave of a revoked node: got error %v, want Denied with \"was revoked at\"", err)
 	}
 }

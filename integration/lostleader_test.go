@@ -12,12 +12,13 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestTheRecordOfAnActionOutlivesTheLeadersDisk(t *testing.T) {
+func TestAuditRecordOfChangeSurvivesLossOfLeader(t *testing.T) {
 	t.Parallel()
 	m := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	m.AwaitVoters()
 	aggregator := m.In("eu-west")
 	aggregator.Stop()
+
 	client, err := m.Profile().Dial()
 	if err != nil {
 		t.Fatal(err)
@@ -26,15 +27,17 @@ func TestTheRecordOfAnActionOutlivesTheLeadersDisk(t *testing.T) {
 	client.Patience = nodetest.Patience
 	config := profile.ServiceClient[iapmeshv1.ConfigServiceClient](
 		rpc.Conn(func(ctx context.Context, f rpc.Func) error { return client.Call(ctx, f) }))
-	m.Eventually("that the secret is set", func() bool {
+
+	m.Eventually("the secret is set", func() bool {
 		_, err := config.SetSecret(t.Context(), &iapmeshv1.SetSecretRequest{Name: "last-words", Value: []byte("x")})
 		return err == nil
 	})
 
-	m.Leader().Stop() // for good, and no aggregator has its spool
+	m.Leader().Stop() // the leader never returns, and no aggregator has its spooled records
 	aggregator.Start()
 	aggregator.AwaitReady()
-	m.Eventually("the record from the next leader", func() bool {
+
+	m.Eventually("the next leader has written the audit record of the change", func() bool {
 		return slices.ContainsFunc(aggregator.Records(&iapmeshv1.QueryRequest{}),
 			func(r *iapmeshv1.QueryResponse) bool {
 				record, err := audit.Decode(r.Record)

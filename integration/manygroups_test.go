@@ -29,12 +29,12 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// manyGroupsProvider is the identity provider "big", whose users are in the groups team-0 to team-89,
-// and in too many others for a session.
+// manyGroupsProvider is the identity provider "big". Its users are in the groups team-0 to team-89, and in
+// more other groups than fit in a session.
 type manyGroupsProvider struct {
 	*idp.Provider
 	noRefreshTokens atomic.Bool
-	calls           atomic.Int64 // to the token endpoint
+	calls           atomic.Int64 // the number of calls to the token endpoint
 }
 
 func startManyGroupsProvider(t *testing.T, mesh *nodetest.Mesh, users ...string) *manyGroupsProvider {
@@ -117,7 +117,7 @@ func openCLITunnel(t *testing.T, cli *offlinetest.Terminal, token, address strin
 	return ws
 }
 
-func TestNamingAGroupKeepsProvenAccess(t *testing.T) {
+func TestRuleOnNewGroupDoesNotDisruptOtherRoutes(t *testing.T) {
 	t.Parallel()
 	const echo, billing = nodetest.EchoHost, nodetest.FinanceHost
 	mesh := nodetest.Start(t, "eu-west")
@@ -136,6 +136,7 @@ func TestNamingAGroupKeepsProvenAccess(t *testing.T) {
 		_ = http.NewResponseController(w).Flush()
 		<-r.Context().Done()
 	}))
+
 	route := func(name, host, rules string) string {
 		return fmt.Sprintf("---\n{kind: Route, name: %s, hosts: [%s], identity_providers: [big], %s, "+
 			"upstreams: [{url: '%s', region: eu-west, ca: %q}]}\n", name, host, rules, server.URL, mesh.CertPEM())
@@ -148,23 +149,26 @@ func TestNamingAGroupKeepsProvenAccess(t *testing.T) {
 		return fmt.Sprintf("---\n{kind: Route, name: db, hosts: [%s], identity_providers: [big], %s, "+
 			"upstreams: [{url: 'tcp://127.0.0.1:%s', region: eu-west}]}\n", echo, allow(team), port)
 	}
+
 	mesh.Apply(route("echo", echo, allow(0)+", deny: [{groups: [big/guests]}]") + route("billing", billing, allow(1)) +
 		route("mcp", echo, "path: /mcp, mcp: {}, "+allow(0)) + tcpRoute(0))
 
-	// Only Ana's groups can be read again without her browser.
+	// Only Ana gets a refresh token, so only her groups can be fetched again without her browser.
 	c := &mcpClient{t, mesh, mesh.Browser(), mesh.Browser().Client, oauth2.GenerateVerifier()}
 	code := c.authorize(us)
-	tokens := c.gets("redeem", func() (*oauth2.Token, error) { return c.redeem(us, code) })
+	tokens := c.requireTokens("redeem", func() (*oauth2.Token, error) { return c.redeem(us, code) })
 	ana := us.SignInAt("ana@example.com", echo)
 	cli := &offlinetest.Terminal{Browser: mesh.Browser()}
 	const user = "ana@example.com"
 	logInCLI := func() bool {
 		return cli.Login(t.Context(), us.URL(nodetest.SignInHost, ""), user, mesh.Password(user)) == nil
 	}
-	mesh.Eventually("a CLI login", func() bool {
-		page, err := cli.Browser.SignIn(t.Context(), us.URL(billing, "/"), user, mesh.Password(user)) // selects "big"
+	mesh.Eventually("the CLI login succeeds", func() bool {
+		// Signing in to this route selects the provider "big".
+		page, err := cli.Browser.SignIn(t.Context(), us.URL(billing, "/"), user, mesh.Password(user))
 		return err == nil && page.Body.Close() == nil && logInCLI()
 	})
+
 	provider.noRefreshTokens.Store(true)
 	bob := us.SignInAt("bob@example.com", echo)
 	provider.noRefreshTokens.Store(false)
@@ -177,7 +181,7 @@ func TestNamingAGroupKeepsProvenAccess(t *testing.T) {
 		defer resp.Body.Close()
 		body, _ := io.ReadAll(resp.Body)
 		if resp.StatusCode != status {
-			t.Fatalf("%s: %s, want %d: %.300s", what, resp.Status, status, body)
+			t.Fatalf("%s: got %s, want %d: %.300s", what, resp.Status, status, body)
 		}
 		return string(body)
 	}
@@ -185,11 +189,12 @@ func TestNamingAGroupKeepsProvenAccess(t *testing.T) {
 		resp, _ := c.call(us, "/mcp", "Authorization", "Bearer "+tokens.AccessToken)
 		return resp
 	}
+
 	want("first visit", ana.Visit(us, billing, "/"), http.StatusOK)
 	want("first visit", bob.Visit(us, billing, "/"), http.StatusOK)
 	cached := map[string]string{}
 	for _, host := range []string{echo, billing} {
-		mesh.Eventually("a token for the CLI", func() bool {
+		mesh.Eventually("the CLI has a token for the host", func() bool {
 			cached[host], _ = cli.Token(t.Context(), us.URL(host, ""))
 			return cached[host] != ""
 		})
@@ -197,10 +202,10 @@ func TestNamingAGroupKeepsProvenAccess(t *testing.T) {
 	tunnel := openCLITunnel(t, cli, cached[echo], us.URL(echo, resource.TunnelPrefix+port))
 	stream, calls := us.Events(bob), provider.calls.Load()
 
-	// Another route drops one group and names another.
+	// Change another route, so that it no longer names one group and names a new one.
 	change := route("billing", billing, allow(2))
 	if routes := previewOtherRoutes(t, mesh, change); routes != nil {
-		t.Errorf("a harmless change warns about %q", routes)
+		t.Errorf("the dry run of a harmless change warns about the routes %q, want none", routes)
 	}
 	mesh.Apply(change)
 	want("unrelated route", ana.Post(eu, echo, "/"), http.StatusOK)
@@ -209,10 +214,10 @@ func TestNamingAGroupKeepsProvenAccess(t *testing.T) {
 	openCLITunnel(t, cli, cached[echo], us.URL(echo, resource.TunnelPrefix+port))
 	portal := want("portal", bob.Visit(us, nodetest.SignInHost, "/.iapmesh/routes"), http.StatusOK)
 	if !strings.Contains(portal, echo) || !strings.Contains(portal, `href="/.iapmesh/sign_in"`) {
-		t.Error("the portal must list the proven application and offer a sign-in")
+		t.Error("the portal lacks the application that Bob can still access or the sign-in link, want both")
 	}
 	if provider.calls.Load() != calls {
-		t.Error("proven access needed the provider")
+		t.Error("requests to unrelated routes caused calls to the identity provider, want none")
 	}
 
 	want("new allow, by renewal", ana.Post(us, billing, "/"), http.StatusOK)
@@ -224,29 +229,33 @@ func TestNamingAGroupKeepsProvenAccess(t *testing.T) {
 	mesh.Apply(route("mcp", echo, "path: /mcp, mcp: {}, "+allow(3)))
 	want("new allow, old access token", callMCP(), http.StatusUnauthorized)
 	mesh.Eventually("a refreshed access token works", func() bool {
-		tokens = c.gets("refresh", func() (*oauth2.Token, error) { return c.refresh(us, tokens) })
+		tokens = c.requireTokens("refresh", func() (*oauth2.Token, error) { return c.refresh(us, tokens) })
 		return callMCP().StatusCode == http.StatusOK
 	})
+
 	select {
 	case <-stream:
-		t.Fatal("changes to other routes have closed a stream")
+		t.Fatal("changes to other routes closed the event stream, want it to stay open")
 	default:
 	}
 
 	must.Do(t, tunnel.Write(t.Context(), websocket.MessageBinary, []byte("GET / HTTP/1.0\r\n\r\n")))
 	if _, reply, err := tunnel.Read(t.Context()); err != nil || len(reply) == 0 {
-		t.Fatalf("changes to other routes have closed the CLI's tunnel: %v", err)
+		t.Fatalf("changes to other routes closed the CLI's tunnel, want it to stay open: %v", err)
 	}
 
-	// A new tunnel renews the CLI's cached token. A bearer token cannot be renewed, so its user needs advice.
+	// Opening a new tunnel renews the CLI's cached token. A bearer token cannot be renewed, so the error must
+	// tell its user to sign in again.
 	mesh.Apply(tcpRoute(7))
 	openCLITunnel(t, cli, cached[echo], us.URL(echo, resource.TunnelPrefix+port))
 	resp, text := c.send(c.http, http.MethodGet, us.URL(billing, "/"), "",
 		"Authorization", "Bearer "+cached[billing])
 	if resp.StatusCode != http.StatusUnauthorized ||
 		!strings.Contains(text, "The access rules have changed. Sign in again: iapmesh login "+billing) {
-		t.Errorf("new allow, cached token: %s: %s", resp.Status, text)
+		t.Errorf("cached bearer token after the rules changed: got %s with body %q, want 401 with the login command",
+			resp.Status, text)
 	}
+
 	previous := cli.Session
 	mesh.Eventually("a new CLI login", logInCLI)
 	if cli.Session == previous {
@@ -254,7 +263,7 @@ func TestNamingAGroupKeepsProvenAccess(t *testing.T) {
 	}
 	mesh.Eventually("a new token works", func() bool { return terminalStatus(t, cli, us, billing) == http.StatusOK })
 
-	// A deny on a group that the sessions have left out fails closed.
+	// A deny rule on a group that the sessions do not record fails closed.
 	mesh.Apply(route("echo", echo, allow(0)+", deny: [{groups: [big/team-4]}], assertion: {groups: all}"))
 	mesh.Eventually("the stream is closed", func() bool {
 		select {
@@ -269,10 +278,10 @@ func TestNamingAGroupKeepsProvenAccess(t *testing.T) {
 	want("new deny, after a sign-in", bob.Visit(us, echo, "/"), http.StatusForbidden)
 
 	if routes := previewOtherRoutes(t, mesh, route("billing", billing, allow(5))); !slices.Contains(routes, "echo") {
-		t.Errorf("with assertion.groups: all, the preview warns about %q", routes)
+		t.Errorf("with assertion.groups: all, the dry run warns about the routes %q, want echo among them", routes)
 	}
 	forbid := `{kind: Policy, name: p, cedar: '@id("p") forbid (principal in Group::"big/team-6", action, resource);'}`
 	if routes := previewOtherRoutes(t, mesh, forbid); !slices.Contains(routes, "mcp") {
-		t.Errorf("for a forbid on an unknown group, the preview warns about %q", routes)
+		t.Errorf("for a forbid on a new group, the dry run warns about the routes %q, want mcp among them", routes)
 	}
 }

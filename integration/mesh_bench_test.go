@@ -19,13 +19,14 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// The benchmarks of a whole mesh: three real nodes in one process, TLS, raft and disks on loopback, no
-// distance between regions. Each does a fixed number of rounds, whatever -benchtime says, and reports their
-// median and their worst or 99th percentile in milliseconds of wall time, for that is what their budgets are
-// in, with the machine's load beside them.
+// These benchmarks run a whole mesh: three real nodes in one process, with TLS, Raft and disks, on loopback
+// and with no latency between regions. Each runs a fixed number of rounds, regardless of -benchtime. It
+// reports the median and the maximum or 99th percentile in milliseconds of wall time, the unit of its
+// budget, together with the machine's load average.
 
-// BenchmarkRevocationRefused measures from the call that revokes a user (so the commit is within) until every
-// region has answered one of the user's requests with 401. Clients ask all the time, one per region.
+// BenchmarkRevocationRefused measures the time from the call that revokes a user, including its commit,
+// until every region has answered one of the user's requests with 401. One client per region sends requests
+// continuously.
 func BenchmarkRevocationRefused(b *testing.B) {
 	const rounds = 40
 	mesh := nodetest.Start(b, "eu-west", "us-east", "ap-south")
@@ -35,6 +36,7 @@ func BenchmarkRevocationRefused(b *testing.B) {
 		for range rounds {
 			ana := mesh.In("eu-west").SignIn("ana@example.com")
 			var asking, ended sync.WaitGroup
+
 			refused := make([]time.Time, 3)
 			for i, region := range mesh.Regions() {
 				asking.Add(1)
@@ -51,6 +53,7 @@ func BenchmarkRevocationRefused(b *testing.B) {
 					}
 				})
 			}
+
 			asking.Wait()
 			start := time.Now()
 			admin.revoke(ana.Subject)
@@ -58,18 +61,19 @@ func BenchmarkRevocationRefused(b *testing.B) {
 			ended.Wait()
 			last := slices.MaxFunc(refused, time.Time.Compare)
 			if slices.ContainsFunc(refused, time.Time.IsZero) {
-				b.Fatal("a region goes on serving what was revoked")
+				b.Fatal("a region still serves the revoked user, want 401 from every region")
 			}
 			all = append(all, last.Sub(start))
 		}
-		milliseconds(b, "refused", all)
-		milliseconds(b, "committed", committed)
+		reportLatencies(b, "refused", all)
+		reportLatencies(b, "committed", committed)
 	}
-	load(b)
+	reportLoadAverage(b)
 }
 
-// BenchmarkStreamCut measures from the call that revokes a user until that user's event streams in all
-// regions have ended. Budget: 250 ms and one way, of which there is none here. The budget is met.
+// BenchmarkStreamCut measures the time from the call that revokes a user until that user's event streams in
+// all regions have ended. The budget is 250 ms plus the one-way network latency, which is zero here. The
+// budget is met.
 func BenchmarkStreamCut(b *testing.B) {
 	const rounds = 40
 	mesh := nodetest.Start(b, "eu-west", "us-east", "ap-south")
@@ -82,26 +86,28 @@ func BenchmarkStreamCut(b *testing.B) {
 			for _, region := range mesh.Regions() {
 				streams = append(streams, region.Stream(ana))
 			}
+
 			start := time.Now()
 			admin.revoke(ana.Subject)
 			for _, ended := range streams {
 				select {
 				case <-ended:
 				case <-time.After(nodetest.Patience):
-					b.Fatal("a stream goes on after the revocation")
+					b.Fatal("a stream stays open after the revocation, want it closed")
 				}
 			}
 			all = append(all, time.Since(start))
 		}
-		milliseconds(b, "cut", all)
+		reportLatencies(b, "cut", all)
 	}
-	load(b)
+	reportLoadAverage(b)
 }
 
-// BenchmarkRotation measures from the request for new signing keys until each has been acknowledged by every
-// node and signs, and the old ones verify only: those of sessions, then those of assertions too, which by
-// design wait twice the age (1 s here) to which applications may keep the published keys. A session from
-// before and one signed by each new key are served everywhere.
+// BenchmarkRotation measures the time from the request for new signing keys until every node has
+// acknowledged them, they are active, and the old keys only verify. It reports this first for session keys,
+// and then for all keys including assertion keys, which by design wait for twice the time that applications
+// may cache the published keys (1 s here). It also checks that every region serves both an earlier session
+// and a session signed by each new key.
 func BenchmarkRotation(b *testing.B) {
 	const rounds = 5
 	mesh := nodetest.Start(b, "eu-west", "us-east", "ap-south")
@@ -111,14 +117,15 @@ func BenchmarkRotation(b *testing.B) {
 		for range rounds {
 			start := time.Now()
 			old := mesh.RotateSigningKeys()
-			mesh.Eventually("every new session key signs", func() bool {
-				return replaced(mesh.SigningKeys(), old, iapmeshv1.SigningKeyKind_SIGNING_KEY_KIND_SESSION)
+			mesh.Eventually("every new session key is active", func() bool {
+				return allKeysReplaced(mesh.SigningKeys(), old, iapmeshv1.SigningKeyKind_SIGNING_KEY_KIND_SESSION)
 			})
 			sessions = append(sessions, time.Since(start))
-			mesh.Eventually("every new key signs", func() bool {
-				return replaced(mesh.SigningKeys(), old, iapmeshv1.SigningKeyKind_SIGNING_KEY_KIND_UNSPECIFIED)
+			mesh.Eventually("every new signing key is active", func() bool {
+				return allKeysReplaced(mesh.SigningKeys(), old, iapmeshv1.SigningKeyKind_SIGNING_KEY_KIND_UNSPECIFIED)
 			})
 			all = append(all, time.Since(start))
+
 			for _, region := range mesh.Regions() {
 				after := region.SignIn("bob@example.com")
 				for _, other := range mesh.Regions() {
@@ -127,16 +134,16 @@ func BenchmarkRotation(b *testing.B) {
 				}
 			}
 		}
-		milliseconds(b, "sessions", sessions)
-		milliseconds(b, "all", all)
+		reportLatencies(b, "sessions", sessions)
+		reportLatencies(b, "all", all)
 	}
-	load(b)
+	reportLoadAverage(b)
 }
 
-// replaced reports whether none of the old keys of a kind signs and as many others do; unspecified: of all
-// kinds.
-func replaced(keys []*iapmeshv1.SigningKeyStatus, old []string, kind iapmeshv1.SigningKeyKind) bool {
-	var were, are int
+// allKeysReplaced reports whether all old keys of a kind are verify-only, and the same number of new keys
+// are active. The unspecified kind selects keys of all kinds.
+func allKeysReplaced(keys []*iapmeshv1.SigningKeyStatus, old []string, kind iapmeshv1.SigningKeyKind) bool {
+	var oldKeys, newKeys int
 	for _, k := range keys {
 		if kind != iapmeshv1.SigningKeyKind_SIGNING_KEY_KIND_UNSPECIFIED && k.Key.Kind != kind {
 			continue
@@ -145,21 +152,21 @@ func replaced(keys []*iapmeshv1.SigningKeyStatus, old []string, kind iapmeshv1.S
 		switch {
 		case !slices.Contains(old, k.Key.Kid):
 			if signs {
-				are++
+				newKeys++
 			}
 		case k.Key.State != iapmeshv1.SigningKeyState_SIGNING_KEY_STATE_VERIFY_ONLY:
 			return false
 		default:
-			were++
+			oldKeys++
 		}
 	}
-	return were > 0 && are == were
+	return oldKeys > 0 && newKeys == oldKeys
 }
 
-// BenchmarkJoin measures from the start of a node that has nothing but a bootstrap key until it has served a
-// user's request with a session of another region. Budget: 1 s, which is met.
+// BenchmarkJoin measures the time from the start of a node that has only a bootstrap key until it has
+// served a request with a session from another region. The budget is 1 s, and is met.
 func BenchmarkJoin(b *testing.B) {
-	const rounds = 10 // the bootstrap key has 16 uses, two of which the mesh has had
+	const rounds = 10 // the bootstrap key has 16 uses, and the mesh's own nodes have taken two
 	mesh := nodetest.Start(b, "eu-west", "us-east", "ap-south")
 	ana := mesh.In("eu-west").SignIn("ana@example.com")
 	joined := 0
@@ -168,26 +175,27 @@ func BenchmarkJoin(b *testing.B) {
 		for range rounds {
 			joined++
 			if joined > 14 {
-				b.Fatal("the bootstrap key is used up: -benchtime=1x")
+				b.Fatal("the bootstrap key has no uses left; run this benchmark with -benchtime=1x")
 			}
 			start := time.Now()
 			edge := mesh.AddNode(fmt.Sprint("edge-", joined), "proxy")
 			for status := 0; status != http.StatusOK; status = ana.Poll(edge, nodetest.EchoHost, "/hello") {
 				if time.Since(start) > nodetest.Patience {
-					b.Fatalf("the node that joined answers %d", status)
+					b.Fatalf("timed out waiting for the joined node to serve: last status %d, want 200", status)
 				}
 			}
 			all = append(all, time.Since(start))
 			edge.Stop()
 		}
-		milliseconds(b, "join", all)
+		reportLatencies(b, "join", all)
 	}
-	load(b)
+	reportLoadAverage(b)
 }
 
-// BenchmarkLeaderLost measures from the moment at which the leader is cut off from all others without a word
-// until the next write of an administrator has been committed, asked of the others in turn. Budget: 1.5 s at
-// p50, in three regions: distance is in cluster/raftstore's BenchmarkFailover. The budget is met.
+// BenchmarkLeaderLost measures the time from the moment the leader is silently cut off from all other nodes
+// until an administrator's next write is committed. The write is sent to the other nodes in turn. The
+// budget is 1.5 s at p50 with three regions, and is met. BenchmarkFailover in cluster/raftstore adds
+// network latency.
 func BenchmarkLeaderLost(b *testing.B) {
 	const rounds = 10
 	mesh := nodetest.Start(b, "eu-west", "us-east", "ap-south")
@@ -196,11 +204,12 @@ func BenchmarkLeaderLost(b *testing.B) {
 		for round := range rounds {
 			leader := mesh.Leader()
 			admin := dialMesh(b, mesh)
+
 			mesh.Cut(leader.Name)
 			start := time.Now()
 			for err := error(io.EOF); err != nil; {
 				if time.Since(start) > nodetest.Patience {
-					b.Fatalf("no leader: %v", err)
+					b.Fatalf("timed out waiting for a new leader to commit a write: %v", err)
 				}
 				for _, region := range mesh.Regions() {
 					if region.Name == leader.Name {
@@ -215,12 +224,12 @@ func BenchmarkLeaderLost(b *testing.B) {
 			mesh.Heal(leader.Name)
 			mesh.AwaitVoters()
 		}
-		milliseconds(b, "written", all)
+		reportLatencies(b, "written", all)
 	}
-	load(b)
+	reportLoadAverage(b)
 }
 
-// meshAdmin is an administrator whose connections stand before the clock runs.
+// meshAdmin is an administrator whose connections are established before the measurement starts.
 type meshAdmin struct {
 	b      *testing.B
 	client *profile.Client
@@ -233,6 +242,7 @@ func dialMesh(b *testing.B, mesh *nodetest.Mesh) *meshAdmin {
 		b.Fatal(err)
 	}
 	b.Cleanup(func() { client.Close() })
+
 	err = client.Call(b.Context(), func(ctx context.Context, conn grpc.ClientConnInterface,
 		o ...grpc.CallOption) error {
 		_, err := iapmeshv1.NewClusterServiceClient(conn).GetStatus(ctx, &iapmeshv1.GetStatusRequest{}, o...)
@@ -266,8 +276,9 @@ func revokeUser(subject string) profile.Func {
 	}
 }
 
-// milliseconds reports the median, and the 99th percentile or, of fewer than 30, the worst.
-func milliseconds(b *testing.B, name string, d []time.Duration) {
+// reportLatencies reports the median of the durations in milliseconds, and their 99th percentile, or their
+// maximum if there are fewer than 30.
+func reportLatencies(b *testing.B, name string, d []time.Duration) {
 	slices.Sort(d)
 	report := func(what string, d time.Duration) {
 		b.ReportMetric(float64(d.Microseconds())/1000, name+"-"+what+"-ms")
@@ -280,8 +291,8 @@ func milliseconds(b *testing.B, name string, d []time.Duration) {
 	}
 }
 
-// load reports the machine's load of the last minute, where the system tells it.
-func load(b *testing.B) {
+// reportLoadAverage reports the machine's one-minute load average, on systems that have /proc/loadavg.
+func reportLoadAverage(b *testing.B) {
 	text, err := os.ReadFile("/proc/loadavg")
 	if err != nil {
 		return

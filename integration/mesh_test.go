@@ -21,23 +21,25 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestAnIdleMeshWritesNothingToItsLog(t *testing.T) {
+func TestIdleMeshWritesNothingToRaftLog(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	leader := mesh.Leader()
+
 	entries := func() string {
 		_, after, _ := strings.Cut(leader.Metrics(), "\niapmesh_raft_applied_index ")
 		count, _, _ := strings.Cut(after, "\n")
 		return count
 	}
-	mesh.Eventually("ten seconds pass without a log entry", func() bool {
+
+	mesh.Eventually("ten seconds pass without a new Raft log entry", func() bool {
 		before := entries()
 		<-time.After(10 * time.Second)
 		return before != "" && entries() == before
 	})
 }
 
-func TestAJoinerIsSentOnByANodeThatIsNoControlNode(t *testing.T) {
+func TestProxyDirectsJoiningNodeToControlNodes(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	edge := mesh.AddNode("edge", "proxy")
@@ -46,18 +48,20 @@ func TestAJoinerIsSentOnByANodeThatIsNoControlNode(t *testing.T) {
 	mesh.In("eu-west").EventuallyServes(ana)
 }
 
-func TestAMeshThatWasOffForThreeDaysStartsAgain(t *testing.T) {
+func TestMeshRestartsAfterBeingOffForThreeDays(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
+
 	for _, region := range mesh.Regions() {
 		region.Stop()
 	}
-	mesh.Advance(72 * time.Hour) // every node certificate is over since two days
+	mesh.Advance(72 * time.Hour) // every node certificate expired two days ago
 	for _, region := range mesh.Regions() {
 		region.Start()
 	}
+
 	mesh.Eventually("every node has a new certificate", func() bool {
-		status, err := mesh.TryStatus() // the command line, which has no view, believes nobody before that
+		status, err := mesh.TryStatus() // until then, the CLI trusts no node, because it has no view of the mesh
 		if err != nil {
 			return false
 		}
@@ -68,32 +72,35 @@ func TestAMeshThatWasOffForThreeDaysStartsAgain(t *testing.T) {
 		}
 		return true
 	})
-	// It leads, commits and knows its keys. That all that sign are replaced at this moment, as they are after so
-	// long a time, is possible.
-	mesh.Eventually("a signing key that is active is asked to go",
+
+	// The mesh has a leader, commits changes and knows its keys. Retry, because after so long a time all
+	// active signing keys may be in the middle of an automatic rotation.
+	mesh.Eventually("a rotation of an active signing key is accepted",
 		func() bool { return len(mesh.RotateSigningKeys()) > 0 })
 }
 
-func TestEveryDecisionIsReadBack(t *testing.T) {
+func TestEveryAccessDecisionAppearsInAuditLog(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	ana := mesh.In("eu-west").SignIn("ana@example.com")
 	for _, region := range mesh.Regions() {
 		region.Serves(ana, http.StatusOK)
 	}
+
 	nodes := map[string]string{}
 	for _, region := range mesh.Regions() {
 		nodes[region.NodeID()] = region.Name
 	}
-	mesh.Eventually("each decision for ana, from three nodes", func() bool {
-		seen := map[string][]string{} // region → ids of requests
+
+	mesh.Eventually("the audit log has each decision for Ana from all three nodes", func() bool {
+		seen := map[string][]string{} // request IDs by region
 		for _, r := range mesh.Records(&iapmeshv1.QueryRequest{User: ana.Subject, Kind: "decision",
 			Route: "echo"}) {
-			node, _, _ := cut(r.Id)
+			node, _, _ := splitRecordID(r.Id)
 			seen[nodes[node]] = append(seen[nodes[node]], scenario.Decode(t, r).RequestID)
 		}
 		for _, region := range mesh.Regions() {
-			if !readBack(ana.Answers(region), seen[region.Name]) {
+			if !auditMatchesRequests(ana.Answers(region), seen[region.Name]) {
 				return false
 			}
 		}
@@ -101,9 +108,9 @@ func TestEveryDecisionIsReadBack(t *testing.T) {
 	})
 }
 
-// readBack reports whether the audit log has the decision on each request that was answered 200, once, and
-// none on what was not asked.
-func readBack(answers []nodetest.Answer, requests []string) bool {
+// auditMatchesRequests reports whether the audited request IDs include each request that got status 200
+// exactly once, and no request that was never sent.
+func auditMatchesRequests(answers []nodetest.Answer, requests []string) bool {
 	asked := map[string]int{}
 	for _, a := range answers {
 		asked[a.Request] = a.Status
@@ -122,18 +129,19 @@ func readBack(answers []nodetest.Answer, requests []string) bool {
 	return len(requests) > 0
 }
 
-func TestARevokedNodeIsCutOff(t *testing.T) {
+func TestRevokingNodeInvalidatesSessionsItIssued(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	edge := mesh.AddNode("edge", "proxy")
 	mesh.AwaitVoters()
+
 	ana := edge.SignIn("ana@example.com")
 	mesh.In("eu-west").EventuallyServes(ana)
 	mesh.RevokeNode("edge-1")
-	mesh.In("eu-west").EventuallyRefuses(ana) // what the node minted counts no more
+	mesh.In("eu-west").EventuallyRefuses(ana) // sessions that the revoked node issued are no longer valid
 }
 
-func TestARevokedAdministratorIsRefusedOnOpenConnections(t *testing.T) {
+func TestRevokedAdminIsRefusedOnOpenConnections(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	bob := *mesh.Profile()
@@ -149,6 +157,7 @@ func TestARevokedAdministratorIsRefusedOnOpenConnections(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	err = mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
 		resp, err := iapmeshv1.NewAdminServiceClient(conn).IssueAdmin(ctx,
 			&iapmeshv1.IssueAdminRequest{Name: "bob", Csr: csr}, o...)
@@ -159,12 +168,14 @@ func TestARevokedAdministratorIsRefusedOnOpenConnections(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	client, err := bob.Dial()
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer client.Close()
 	client.Patience = nodetest.Patience
+
 	var stream grpc.ServerStreamingClient[iapmeshv1.WatchStatusResponse]
 	listAdmins := func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
 		_, err := iapmeshv1.NewAdminServiceClient(conn).ListAdmins(ctx, &iapmeshv1.ListAdminsRequest{}, o...)
@@ -180,8 +191,9 @@ func TestARevokedAdministratorIsRefusedOnOpenConnections(t *testing.T) {
 		return err
 	})
 	if err := errors.Join(err, client.Call(t.Context(), listAdmins)); err != nil {
-		t.Fatalf("before the revocation: %v", err)
+		t.Fatalf("calls by the new administrator before the revocation: got error %v, want success", err)
 	}
+
 	err = mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
 		_, err := iapmeshv1.NewAdminServiceClient(conn).RevokeAdmin(ctx,
 			&iapmeshv1.RevokeAdminRequest{Admin: "bob", Reason: "left"}, o...)
@@ -190,10 +202,12 @@ func TestARevokedAdministratorIsRefusedOnOpenConnections(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	client.Patience = time.Second // nobody answers any more
+
+	client.Patience = time.Second // give up quickly, because no node will accept the call
 	if err := client.Call(t.Context(), listAdmins); err == nil {
-		t.Error("a call after the revocation is answered")
+		t.Error("a call by the revoked administrator succeeded, want it refused")
 	}
+
 	ended := make(chan struct{})
 	go func() {
 		defer close(ended)
@@ -203,11 +217,11 @@ func TestARevokedAdministratorIsRefusedOnOpenConnections(t *testing.T) {
 	select {
 	case <-ended:
 	case <-time.After(nodetest.Patience):
-		t.Error("the stream goes on after the revocation")
+		t.Error("the revoked administrator's stream stays open, want it closed")
 	}
 }
 
-func TestAStoppedNodeLeaves(t *testing.T) {
+func TestNodeCanLeaveOnlyWhenStopped(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	edge := mesh.AddNode("edge", "proxy")
@@ -219,15 +233,17 @@ func TestAStoppedNodeLeaves(t *testing.T) {
 		}
 		return iapmeshv1.NodeState_NODE_STATE_UNSPECIFIED
 	}
-	mesh.AwaitVoters() // it has confirmed its join
+
+	mesh.AwaitVoters() // by now, the proxy has confirmed its join
 	ana := edge.SignIn("ana@example.com")
 	if err := edge.Leave(t.Context()); !fault.Is(err, fault.Conflict) ||
 		!strings.Contains(err.Error(), "is still running") {
-		t.Errorf("a running node leaves: %v", err)
+		t.Errorf("Leave of a running node: got error %v, want Conflict with \"is still running\"", err)
 	}
 	if got := state("edge-1"); got != iapmeshv1.NodeState_NODE_STATE_ACTIVE {
-		t.Fatalf("it is %s after it was refused to leave", got)
+		t.Fatalf("state of the node after Leave was refused = %s, want active", got)
 	}
+
 	edge.Stop()
 	ctx, cancel := context.WithTimeout(t.Context(), nodetest.Patience)
 	defer cancel()
@@ -235,12 +251,12 @@ func TestAStoppedNodeLeaves(t *testing.T) {
 		t.Fatal(err)
 	}
 	if got := state("edge-1"); got != iapmeshv1.NodeState_NODE_STATE_LEFT {
-		t.Errorf("it is %s after it left", got)
+		t.Errorf("state of the node after it left = %s, want left", got)
 	}
-	mesh.In("eu-west").Serves(ana, http.StatusOK) // what it signed stays good
+	mesh.In("eu-west").Serves(ana, http.StatusOK) // sessions that the node signed stay valid
 }
 
-func TestAStoppedControlNodeLeavesAndVotesNoMore(t *testing.T) {
+func TestControlNodeStopsVotingAfterLeaving(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	away := mesh.In("ap-south")
@@ -250,8 +266,9 @@ func TestAStoppedControlNodeLeavesAndVotesNoMore(t *testing.T) {
 	if err := away.Leave(ctx); err != nil {
 		t.Fatal(err)
 	}
-	mesh.Eventually("it has left, and of the others only the leader votes", func() bool {
-		status, err := mesh.TryStatus() // it may have led
+
+	mesh.Eventually("the node has left, and only the leader of the remaining two nodes votes", func() bool {
+		status, err := mesh.TryStatus() // may fail if the stopped node was the leader
 		for _, n := range status.GetNodes() {
 			gone := n.Node.Name == "ap-south-1"
 			if left := n.Node.State == iapmeshv1.NodeState_NODE_STATE_LEFT; left != gone || n.Voter != n.Leader {
@@ -262,4 +279,4 @@ func TestAStoppedControlNodeLeavesAndVotesNoMore(t *testing.T) {
 	})
 }
 
-func cut(id string) (node, rest string, ok bool) { return strings.Cut(id, "/") }
+func splitRecordID(id string) (node, rest string, ok bool) { return strings.Cut(id, "/") }

@@ -9,10 +9,10 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-// follows waits until the records of all nodes have the addresses that the nodes advertise, and the leader
-// reaches all.
-func follows(mesh *nodetest.Mesh) {
-	mesh.Eventually("the records follow", func() bool {
+// awaitAdvertisedAddresses waits until every node's record has the addresses that the node advertises, and
+// every node is a live voter that the leader can reach.
+func awaitAdvertisedAddresses(mesh *nodetest.Mesh) {
+	mesh.Eventually("every node is a reachable voter at its advertised address", func() bool {
 		status, err := mesh.TryStatus()
 		if err != nil {
 			return false
@@ -32,10 +32,11 @@ func follows(mesh *nodetest.Mesh) {
 	})
 }
 
-// A control node comes back with another address: from then on its vote counts as before. Then all three do.
-func TestControlNodesThatMoveVoteOn(t *testing.T) {
+// A control node that restarts with a new address must keep its vote. The same holds when all three control
+// nodes change their addresses at once.
+func TestVoterKeepsVoteAfterAddressChange(t *testing.T) {
 	t.Parallel()
-	tier.LongWithoutRace(t) // a control node gets another address: see nodetest.RaceDetector
+	tier.LongWithoutRace(t) // a control node changes its address; see nodetest.RaceDetector
 
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	ana := mesh.In("eu-west").SignIn("ana@example.com")
@@ -45,33 +46,36 @@ func TestControlNodesThatMoveVoteOn(t *testing.T) {
 	moved.Stop()
 	moved.Move()
 	moved.Start()
-	follows(mesh)
+	awaitAdvertisedAddresses(mesh)
+
 	other.Stop()
 	mesh.IssueKey("by-its-vote", nil)
 
-	// All move: each knows by its join.addresses where one is, and that one knows nothing.
+	// All nodes move. Two of them have the third node's new address in join.addresses, and the third knows no
+	// address at all.
 	for _, r := range all {
 		r.Stop()
 		r.Move()
 	}
 	for _, r := range all {
 		r.JoinAddresses(nil)
-		if r != other { // which lacks the last commits, and so cannot lead
+		if r != other { // the third node lacks the last commits, so it cannot become the leader
 			r.JoinAddresses(other)
 		}
 		r.Start()
 	}
-	follows(mesh)
+	awaitAdvertisedAddresses(mesh)
 	moved.Serves(ana, http.StatusOK)
 
-	// All advertise names instead, and move again: nobody's node.yaml says where anybody is.
+	// All nodes advertise DNS names instead, and move again. No node.yaml has the address of another node.
 	for _, r := range all {
 		r.Stop()
 		r.JoinAddresses(nil)
 		r.Advertise(r.Name + ".mesh.test:7443")
 		r.Start()
 	}
-	follows(mesh)
+	awaitAdvertisedAddresses(mesh)
+
 	for _, r := range all {
 		r.Stop()
 		r.Move()
@@ -79,26 +83,31 @@ func TestControlNodesThatMoveVoteOn(t *testing.T) {
 	for _, r := range all {
 		r.Start()
 	}
-	follows(mesh)
+	awaitAdvertisedAddresses(mesh)
+
 	mesh.Revoke(ana)
 	moved.EventuallyRefuses(ana)
 }
 
-// A control node that speaks to the leader and cannot be reached is of no use to the mesh, and says so.
-func TestAControlNodeOutOfReachIsNotReady(t *testing.T) {
+// A control node that can call the leader but cannot be reached itself is useless to the mesh, so it must
+// report that it is not ready.
+func TestUnreachableControlNodeIsNotReady(t *testing.T) {
 	t.Parallel()
-	tier.LongWithoutRace(t) // a control node gets another address: see nodetest.RaceDetector
+	tier.LongWithoutRace(t) // a control node changes its address; see nodetest.RaceDetector
 
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	r := mesh.In("us-east")
+
 	r.Stop()
 	r.Move()
 	r.AdvertiseUnusedAddress()
 	r.Start()
-	mesh.Eventually("it says that it cannot be reached", func() bool {
+
+	mesh.Eventually("/readyz reports that the node cannot be reached", func() bool {
 		status, body := r.Health()
 		return status == http.StatusServiceUnavailable && strings.Contains(body, "check advertise.mesh")
 	})
+
 	r.Stop()
 	r.Advertise("us-east.mesh.test:7443")
 	r.Start()

@@ -22,16 +22,16 @@ func eventuallyBound(mesh *nodetest.Mesh, r *nodetest.Region, key nodetest.Key) 
 	mesh.Eventually(r.Name+" is bound to "+key.ID, func() bool { return r.Node().BoundKey == key.ID })
 }
 
-func TestARotatedKeysNodesBindToItsSuccessor(t *testing.T) {
+func TestNodesRebindToSuccessorOfRotatedKey(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	first := mesh.IssueKey("web", nil)
 	a, b := mesh.AddNodeWith("a", nodetest.NodeOptions{Key: first}), mesh.AddNodeWith("b",
 		nodetest.NodeOptions{Key: first})
-	mesh.AwaitVoters() // both have confirmed their joins
+	mesh.AwaitVoters() // by now, both proxies have confirmed their joins
 	ana := a.SignIn("ana@example.com")
 
-	b.Stop() // the leader moves its record all the same
+	b.Stop() // the leader rebinds a node even while it is stopped
 	second := mesh.RotateKey(first.ID)
 	third := mesh.RotateKey(second.ID)
 	eventuallyBound(mesh, a, third)
@@ -40,10 +40,12 @@ func TestARotatedKeysNodesBindToItsSuccessor(t *testing.T) {
 	b.AwaitReady()
 	for _, r := range []*nodetest.Region{a, b} {
 		if n := r.Node(); n.ProvisioningKey != first.ID || n.State != iapmeshv1.NodeState_NODE_STATE_ACTIVE {
-			t.Errorf("%s: joined under %s, %s", r.Name, n.ProvisioningKey, n.State)
+			t.Errorf("node %s: joined with the key %s and is %s, want the first key and the state active",
+				r.Name, n.ProvisioningKey, n.State)
 		}
 	}
-	mesh.Eventually("each step is in the audit log", func() bool {
+
+	mesh.Eventually("the audit log records both rebinds of both nodes", func() bool {
 		steps := 0
 		for _, r := range mesh.Records(&iapmeshv1.QueryRequest{Kind: "rotation"}) {
 			record, err := audit.Decode(r.Record)
@@ -57,17 +59,20 @@ func TestARotatedKeysNodesBindToItsSuccessor(t *testing.T) {
 		return steps == 4
 	})
 
-	// The key leaks. Now only an administrator binds a node to another key.
+	// The key leaks and is revoked. From now on, only an administrator can bind a node to another key.
 	mesh.RevokeKey(third.ID, iapmeshv1.Cascade_CASCADE_QUARANTINE)
 	mesh.In("eu-west").EventuallyRefuses(ana)
 	fresh := mesh.IssueKey("web-again", nil)
+
 	a.Release()
-	a.AwaitReady() // without a restart, by a new session key
+	a.AwaitReady() // the node recovers without a restart, with a new session key
 	if n := a.Node(); n.BoundKey != third.ID || n.State != iapmeshv1.NodeState_NODE_STATE_ACTIVE {
-		t.Errorf("released: bound to %s, %s", n.BoundKey, n.State)
+		t.Errorf("the released node is bound to %s and is %s, want the revoked key and the state active",
+			n.BoundKey, n.State)
 	}
 	bob := a.SignIn("bob@example.com")
 	mesh.In("eu-west").EventuallyServes(bob)
+
 	for _, r := range []*nodetest.Region{a, b} { // b is still quarantined
 		if err := r.Rebind(fresh); err != nil {
 			t.Fatal(err)
@@ -75,40 +80,44 @@ func TestARotatedKeysNodesBindToItsSuccessor(t *testing.T) {
 		eventuallyBound(mesh, r, fresh)
 	}
 	if n := b.Node(); n.State != iapmeshv1.NodeState_NODE_STATE_QUARANTINED {
-		t.Errorf("b is %s after it was bound to another key", n.State)
+		t.Errorf("state of b after it was bound to another key = %s, want still quarantined", n.State)
 	}
-	b.Stop() // it waits for its release also after a restart
+
+	b.Stop() // a quarantined node keeps waiting for its release after a restart
 	b.Start()
 	b.Release()
 	b.AwaitReady()
 	if !a.Running() || !b.Running() {
-		t.Error("a node that was quarantined has ended")
+		t.Error("a quarantined node exited, want both to keep running")
 	}
-	mesh.In("eu-west").Serves(bob, http.StatusOK) // a's sessions count through all that
+	mesh.In("eu-west").Serves(bob, http.StatusOK) // the sessions that node a issued stay valid throughout
 }
 
-func TestARevokedNodeEnds(t *testing.T) {
+func TestRevokedNodeExits(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	edge, away := mesh.AddNode("edge", "proxy"), mesh.AddNode("away", "proxy")
 	mesh.AwaitVoters()
+
 	away.Stop()
 	mesh.OutlastSilence()
 	mesh.RevokeNode("edge-1")
 	mesh.RevokeNode("away-1")
 	control := mesh.WithFollower(func(r *nodetest.Region) error { return mesh.TryRevokeNode(r.Config().Name) })
-	away.Start() // it was not there to hear of it
+
+	away.Start() // this node was stopped when it was revoked
 	for _, r := range []*nodetest.Region{edge, away, control} {
 		err := r.AwaitEnd()
 		var removed *membership.RemovedError
 		if !errors.As(err, &removed) || removed.State != keyring.NodeRevoked ||
 			!strings.Contains(err.Error(), ": test; this is permanent") {
-			t.Errorf("%s ended by %v", r.Name, err)
+			t.Errorf("the revoked node %s exited with %v, want a RemovedError with the state revoked and the reason",
+				r.Name, err)
 		}
 	}
 }
 
-func TestANodeThatWasQuarantinedWhileItWasCutOffServesNobodyOnceItIsBack(t *testing.T) {
+func TestNodeQuarantinedWhileCutOffRefusesRequestsAfterReconnect(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	edge := mesh.AddNode("edge", "proxy")
@@ -116,60 +125,67 @@ func TestANodeThatWasQuarantinedWhileItWasCutOffServesNobodyOnceItIsBack(t *test
 	ana := mesh.In("eu-west").SignIn("ana@example.com")
 	edge.Serves(ana, http.StatusOK)
 	stream := edge.Stream(ana)
+
 	mesh.Cut("edge")
 	edge.Quarantine()
-	edge.Serves(ana, http.StatusOK) // it cannot know
+	edge.Serves(ana, http.StatusOK) // the node is cut off, so it does not know of the quarantine
+
 	mesh.Heal("edge")
-	mesh.Eventually("it serves nobody", func() bool {
+	mesh.Eventually("the quarantined node refuses requests", func() bool {
 		return ana.Poll(edge, nodetest.EchoHost, "/whoami") == http.StatusMisdirectedRequest
 	})
 	select {
 	case <-stream:
 	case <-time.After(nodetest.Patience):
-		t.Error("what was open there goes on")
+		t.Error("a stream on the quarantined node stays open, want it closed")
 	}
-	mesh.Cut("edge") // it is started again where it can ask nobody
+
+	mesh.Cut("edge") // the node must remember the quarantine when it restarts without reaching any other node
 	edge.Stop()
 	edge.Start()
 	edge.AwaitRefusal(ana)
+
 	mesh.Heal("edge")
 	edge.Release()
 	edge.AwaitReady()
 	edge.Serves(ana, http.StatusOK)
 }
 
-func TestANodeThatWasPutOutWhileItWasOffServesNobodyThoughNobodyLeads(t *testing.T) {
+func TestNodeQuarantinedWhileOffRefusesRequestsWithoutLeader(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	edges, other := []*nodetest.Region{mesh.AddNode("edge-a", "proxy"), mesh.AddNode("edge-b", "proxy"),
 		mesh.AddNode("edge-c", "proxy")}, mesh.AddNode("other", "proxy")
 	mesh.AwaitVoters()
 	ana := mesh.In("eu-west").SignIn("ana@example.com")
+
 	for _, edge := range edges {
 		edge.EventuallyServes(ana)
 		edge.Stop()
 		edge.Quarantine()
-		mesh.SlowDown(edge.Name) // so that it could serve long before it has heard
+		mesh.SlowDown(edge.Name) // give the node plenty of time to serve wrongly before it learns of the quarantine
 	}
+
 	other.Stop()
 	mesh.In("us-east").Stop()
 	mesh.In("ap-south").Stop()
-	for !servesNobody(t, mesh, edges[0], ana) {
+	for !refusesAfterStart(t, mesh, edges[0], ana) {
 		if edges = edges[1:]; len(edges) == 0 {
-			t.Fatal("this machine stands still for longer than a node waits, time and again")
+			t.Fatal("inconclusive: in every attempt, this machine stalled for longer than a starting node waits for its status")
 		}
 	}
-	other.Start() // what the mesh trusts serves, leader or not
-	mesh.Eventually("the other serves", func() bool {
+
+	other.Start() // a node that is still trusted serves even without a leader
+	mesh.Eventually("the proxy that was not quarantined serves requests", func() bool {
 		resp, err := ana.Try(other, nodetest.EchoHost, "/whoami")
 		return err == nil && resp.StatusCode == http.StatusOK
 	})
 }
 
-// servesNobody starts a node that was removed while it was off, and demands that it serves nobody. It may if
-// it has waited for an answer in vain, which is 3 s at the soonest (decision 0021): then nothing was shown,
-// and false is returned.
-func servesNobody(t *testing.T, mesh *nodetest.Mesh, r *nodetest.Region, s *nodetest.Session) bool {
+// refusesAfterStart starts a node that was quarantined while it was off, and checks that it refuses
+// requests. The node may serve once its wait for its own status has timed out, which takes at least 3 s
+// (decision 0021). In that case the attempt is inconclusive, and refusesAfterStart returns false.
+func refusesAfterStart(t *testing.T, mesh *nodetest.Mesh, r *nodetest.Region, s *nodetest.Session) bool {
 	t.Helper()
 	begun := time.Now()
 	r.Start()
@@ -180,15 +196,16 @@ func servesNobody(t *testing.T, mesh *nodetest.Mesh, r *nodetest.Region, s *node
 			return false
 		}
 		if status = resp.StatusCode; status == http.StatusOK && time.Since(begun) < 3*time.Second {
-			t.Fatalf("%s serves", r.Name)
+			t.Fatalf("the quarantined node %s served a request within 3 s of its start, want it refused", r.Name)
 		}
 		return status == http.StatusOK || status == http.StatusMisdirectedRequest
 	})
 	return status != http.StatusOK
 }
 
-// What a node decided while it could not know that it was removed is in the audit log in the end.
-func TestANodeThatIsPutOutHandsInItsTrail(t *testing.T) {
+// The decisions that a node made while it could not know that it was revoked or quarantined must still
+// reach the audit log.
+func TestRevokedOrQuarantinedNodeDeliversItsAuditRecords(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	revoked, quarantined := mesh.AddNode("revoked", "proxy"), mesh.AddNode("quarantined", "proxy")
@@ -196,11 +213,13 @@ func TestANodeThatIsPutOutHandsInItsTrail(t *testing.T) {
 	mesh.AwaitVoters()
 	ana := mesh.In("eu-west").SignIn("ana@example.com")
 	since := time.Now()
+
 	for _, r := range ids {
 		r.Serves(ana, http.StatusOK)
 		mesh.Cut(r.Name)
 	}
-	mesh.RevokeNodeWithoutWaiting("revoked-1") // what is cut off counts as live for a while
+
+	mesh.RevokeNodeWithoutWaiting("revoked-1") // do not wait, because a node that is cut off counts as live for a while
 	if _, err := quarantined.TryQuarantine(); err != nil {
 		t.Fatal(err)
 	}
@@ -209,48 +228,52 @@ func TestANodeThatIsPutOutHandsInItsTrail(t *testing.T) {
 		r.Serves(ana, http.StatusOK)
 		mesh.Heal(r.Name)
 	}
-	mesh.Eventually("the aggregator has each decision of both", func() bool {
+
+	mesh.Eventually("the aggregator has every decision of both nodes", func() bool {
 		allowed := map[string][]string{}
 		for _, r := range mesh.Records(&iapmeshv1.QueryRequest{From: timestamppb.New(since)}) {
-			id, _, _ := cut(r.Id)
+			id, _, _ := splitRecordID(r.Id)
 			record := scenario.Decode(t, r)
 			if record.Kind == audit.KindDecision && record.Decision == audit.Allow && record.Route == "echo" {
 				allowed[id] = append(allowed[id], record.RequestID)
 			}
 		}
 		for id, r := range ids {
-			if !readBack(ana.Answers(r), allowed[id]) {
+			if !auditMatchesRequests(ana.Answers(r), allowed[id]) {
 				return false
 			}
 		}
 		return true
 	})
+
 	var removed *membership.RemovedError
 	if err := revoked.AwaitEnd(); !errors.As(err, &removed) || removed.State != keyring.NodeRevoked {
-		t.Errorf("it ended by %v", err)
+		t.Errorf("the revoked node exited with %v, want a RemovedError with the state revoked", err)
 	}
+
 	revoked.Stop()
 	mesh.Cut("revoked")
-	revoked.Start() // it has no need to ask again
+	revoked.Start() // the node remembers its revocation, and need not ask the mesh again
 	revoked.AwaitRefusal(ana)
 }
 
-func TestANodeThatWasRemovedEndsAndGivesItsPlace(t *testing.T) {
+func TestRemovedNodeExitsAndFreesItsKeySlot(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	key := mesh.IssueKey("one", func(r *iapmeshv1.IssueKeyRequest) { r.MaxActive = 1 })
 	a := mesh.AddNodeWith("a", nodetest.NodeOptions{Key: key})
 	ana := a.SignIn("ana@example.com")
+
 	a.Remove()
 	var removed *membership.RemovedError
 	if err := a.AwaitEnd(); !errors.As(err, &removed) || removed.State != keyring.NodeLeft {
-		t.Errorf("it ended by %v", err)
+		t.Errorf("the removed node exited with %v, want a RemovedError with the state left", err)
 	}
 	mesh.AddNodeWith("b", nodetest.NodeOptions{Key: key})
-	mesh.In("eu-west").Serves(ana, http.StatusOK) // what it signed stays good
+	mesh.In("eu-west").Serves(ana, http.StatusOK) // sessions that the removed node signed stay valid
 }
 
-func TestAControlNodeComesBackFromQuarantine(t *testing.T) {
+func TestControlNodeVotesAgainAfterReleaseFromQuarantine(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	r := mesh.WithFollower(func(r *nodetest.Region) error {
@@ -260,7 +283,8 @@ func TestAControlNodeComesBackFromQuarantine(t *testing.T) {
 		}
 		return err
 	})
-	mesh.Eventually("it votes no more", func() bool {
+
+	mesh.Eventually("the quarantined control node is no longer a voter", func() bool {
 		status, err := mesh.TryStatus()
 		for _, n := range status.GetNodes() {
 			if n.Node.Region == r.Name && n.Voter {
@@ -269,6 +293,7 @@ func TestAControlNodeComesBackFromQuarantine(t *testing.T) {
 		}
 		return err == nil
 	})
+
 	r.Release()
 	mesh.AwaitVoters()
 	r.AwaitReady()
@@ -278,13 +303,14 @@ func TestAControlNodeComesBackFromQuarantine(t *testing.T) {
 	}
 }
 
-func TestANodeComesFromItsKeysAddressesAlone(t *testing.T) {
+func TestNodeIsAcceptedOnlyFromSourceCIDRsOfItsKey(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	inside := mesh.IssueKey("inside",
 		func(r *iapmeshv1.IssueKeyRequest) { r.SourceCidrs = []string{"127.0.0.2/32"} })
 	a := mesh.AddNodeWith("a", nodetest.NodeOptions{Key: inside, From: "127.0.0.2"})
 	ana := a.SignIn("ana@example.com")
+
 	live := func() bool {
 		for _, n := range mesh.Status().Nodes {
 			if n.Node.Name == "a-1" {
@@ -294,17 +320,20 @@ func TestANodeComesFromItsKeysAddressesAlone(t *testing.T) {
 		return false
 	}
 	mesh.Eventually("it is heard", live)
+
 	a.Stop()
-	a.DialFrom("127.0.0.3") // as a stolen disk would
+	a.DialFrom("127.0.0.3") // simulates a stolen disk that runs at another address
 	a.Start()
-	mesh.Eventually("it is heard no more", func() bool { return !live() })
+	mesh.Eventually("the node at the disallowed address is no longer live", func() bool { return !live() })
+
 	begun := time.Now()
 	mesh.Eventually("two seconds have passed", func() bool {
 		if live() {
-			t.Fatal("it is heard from an address that its key does not name")
+			t.Fatal("the node is live although it connects from outside its key's source_cidrs")
 		}
 		return time.Since(begun) > 2*time.Second
 	})
+
 	a.Stop()
 	a.DialFrom("127.0.0.2")
 	a.Start()
@@ -312,12 +341,13 @@ func TestANodeComesFromItsKeysAddressesAlone(t *testing.T) {
 	a.Serves(ana, http.StatusOK)
 }
 
-func TestQuorumIsKept(t *testing.T) {
+func TestRemovalOrQuarantineThatWouldBreakQuorumIsRefused(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	gone := mesh.Follower()
 	gone.Stop()
 	mesh.OutlastSilence()
+
 	for what, try := range map[string]func(*nodetest.Region) error{
 		"quarantine": func(r *nodetest.Region) error { _, err := r.TryQuarantine(); return err },
 		"remove":     (*nodetest.Region).TryRemove,
@@ -330,10 +360,10 @@ func TestQuorumIsKept(t *testing.T) {
 				}
 				err := try(r)
 				if nodetest.RefusedAsLeader(err) || fault.Is(err, fault.Unavailable) {
-					return false // now: ask for the other
+					return false // the leader has changed, so retry with the other follower
 				}
 				if !fault.Is(err, fault.Denied) || !strings.Contains(err.Error(), "quorum requires") {
-					t.Fatalf("%s: %v", what, err)
+					t.Fatalf("%s of the last follower: got error %v, want Denied with \"quorum requires\"", what, err)
 				}
 			}
 			return true

@@ -30,14 +30,15 @@ func tryLogin(t *testing.T, mesh *nodetest.Mesh, r *nodetest.Region, term *offli
 	return term.Login(t.Context(), r.URL(nodetest.SignInHost, ""), user, mesh.Password(user))
 }
 
-func loggedIn(t *testing.T, mesh *nodetest.Mesh, r *nodetest.Region, user string) *offlinetest.Terminal {
+func loginCLI(t *testing.T, mesh *nodetest.Mesh, r *nodetest.Region, user string) *offlinetest.Terminal {
 	t.Helper()
 	term := &offlinetest.Terminal{}
 	mesh.Eventually("a login of "+user, func() bool { return tryLogin(t, mesh, r, term, user) == nil })
 	return term
 }
 
-// terminalStatus gets a new token and uses it. It returns the status of the first refusal, or 200.
+// terminalStatus gets a new token for the CLI and sends a request with it. It returns the status of the
+// first step that is refused, or 200.
 func terminalStatus(t *testing.T, term *offlinetest.Terminal, r *nodetest.Region, host string) int {
 	token, err := term.Token(t.Context(), r.URL(host, ""))
 	if err != nil {
@@ -55,7 +56,8 @@ func awaitTerminalStatus(t *testing.T, mesh *nodetest.Mesh, term *offlinetest.Te
 	})
 }
 
-// addOutageService returns a function that reports whether a service is served with a new token.
+// addOutageService creates a Service with a key, and returns a function that reports whether the Service
+// can get a request served with a new token.
 func addOutageService(t *testing.T, mesh *nodetest.Mesh, r *nodetest.Region) func() bool {
 	mesh.Apply("kind: Service\nname: ci\n")
 	secret := mesh.NewSecret()
@@ -74,7 +76,8 @@ func addOutageService(t *testing.T, mesh *nodetest.Mesh, r *nodetest.Region) fun
 	return works
 }
 
-// documentedOutages returns the table in docs/availability.md: for each client, whether it works in each outage.
+// documentedOutages parses the table in docs/availability.md. For each kind of client, it returns whether
+// the client works in each outage.
 func documentedOutages(t *testing.T) map[string][]bool {
 	text, err := os.ReadFile("../docs/availability.md")
 	if err != nil {
@@ -100,12 +103,13 @@ func beginOutage(mesh *nodetest.Mesh, outage string) {
 	}
 }
 
-// idleBeforeOutage returns a function that reports whether an overdue CLI login works. It starts its own
-// mesh, because nobody can sign in once the nodes' clocks are an hour ahead of the provider's clock.
+// idleBeforeOutage returns a function that reports whether a CLI login that is overdue for a recheck works
+// during the outage. It starts its own mesh, because no user can sign in once the nodes' clocks are an hour
+// ahead of the provider's clock.
 func idleBeforeOutage(t *testing.T, outage string) func() bool {
 	mesh := nodetest.Start(t, "eu-west")
 	proxy := mesh.AddNode("us-east", "proxy")
-	term := loggedIn(t, mesh, proxy, "ana@example.com")
+	term := loginCLI(t, mesh, proxy, "ana@example.com")
 	scenario.AwaitEmptyOutbox(mesh, proxy)
 
 	mesh.Drift(62 * time.Minute)
@@ -132,11 +136,11 @@ func TestClientsDuringOutagesAsDocumented(t *testing.T) {
 
 			serviceWorks := addOutageService(t, mesh, proxy)
 			idle, stream := proxy.SignIn(ana), proxy.Events(proxy.SignIn(ana))
-			term, legacy := loggedIn(t, mesh, proxy, ana), loggedIn(t, mesh, proxy, ana)
+			term, legacy := loginCLI(t, mesh, proxy, ana), loginCLI(t, mesh, proxy, ana)
 			legacy.Legacy = true
 			mcp := &mcpClient{t, mesh, mesh.Browser(), mesh.Browser().Client, oauth2.GenerateVerifier()}
 			code := mcp.authorize(proxy)
-			tokens := mcp.gets("the code", func() (*oauth2.Token, error) { return mcp.redeem(proxy, code) })
+			tokens := mcp.requireTokens("the code", func() (*oauth2.Token, error) { return mcp.redeem(proxy, code) })
 			scenario.AwaitEmptyOutbox(mesh, proxy)
 
 			rows := documentedOutages(t)
@@ -144,11 +148,11 @@ func TestClientsDuringOutagesAsDocumented(t *testing.T) {
 				t.Helper()
 				switch row := rows[client]; {
 				case row == nil:
-					t.Errorf("the table has no row %q", client)
+					t.Errorf("the table in docs/availability.md has no row %q", client)
 				case row[column]:
 					mesh.Eventually(client+" works", works)
 				case works():
-					t.Errorf("%s works, but the table says that it does not", client)
+					t.Errorf("%s works during the outage, but docs/availability.md says that it does not", client)
 				}
 				delete(rows, client)
 			}
@@ -197,13 +201,14 @@ func TestClientsDuringOutagesAsDocumented(t *testing.T) {
 			check("a browser or CLI that was idle for `session.recheck` before the outage", idleBeforeOutage(t, outage))
 
 			for client := range rows {
-				t.Errorf("the row %q has no test", client)
+				t.Errorf("the row %q in docs/availability.md has no check in this test", client)
 			}
 		})
 	}
 }
 
-// confirmationOf returns when the provider last confirmed the sign-in in a statement, in Unix seconds.
+// confirmationOf returns the time, in Unix seconds, at which the identity provider last confirmed the
+// sign-in that a signed statement describes.
 func confirmationOf(t *testing.T, statement string) int64 {
 	t.Helper()
 	token, err := jwt.ParseSigned(statement, []jose.SignatureAlgorithm{jose.EdDSA})
@@ -225,13 +230,13 @@ func TestOfflineWindowIsTheSameAtEveryProxy(t *testing.T) {
 	mesh := nodetest.Start(t, "eu-west")
 	mesh.Apply(strings.Replace(mesh.Configuration(), "groups: [dev/finance]", "authenticated: true", 1))
 	proxies := []*nodetest.Region{mesh.AddNode("us-east", "proxy"), mesh.AddNode("ap-south", "proxy")}
-	term, browser := loggedIn(t, mesh, proxies[0], "ana@example.com"), proxies[0].SignIn("ana@example.com")
+	term, browser := loginCLI(t, mesh, proxies[0], "ana@example.com"), proxies[0].SignIn("ana@example.com")
 	scenario.AwaitEmptyOutbox(mesh, proxies[0])
 
 	// The provider confirms the CLI's sign-in again after 50 minutes.
 	mesh.Drift(50 * time.Minute)
 	first := confirmationOf(t, term.Statement)
-	mesh.Eventually("a statement with a newer confirmation", func() bool {
+	mesh.Eventually("the CLI has a statement with a newer confirmation", func() bool {
 		mesh.Drift(time.Second) // a proxy remembers a failed or unchecked renewal for a while
 		return terminalStatus(t, term, proxies[1], nodetest.EchoHost) == http.StatusOK &&
 			confirmationOf(t, term.Statement) > first
@@ -247,7 +252,8 @@ func TestOfflineWindowIsTheSameAtEveryProxy(t *testing.T) {
 
 	token, err := term.Token(t.Context(), proxies[0].URL(nodetest.FinanceHost, ""))
 	if got := mesh.Program("ana", token).Poll(proxies[0], nodetest.FinanceHost, "/"); err != nil || got != http.StatusServiceUnavailable {
-		t.Errorf("a route with max_staleness: status %d, %v", got, err)
+		t.Errorf("route with max_staleness during the outage: got status %d and token error %v, want 503 and no error",
+			got, err)
 	}
 
 	proxies[0].Stop()
@@ -265,7 +271,7 @@ func TestLoginWorksElsewhereBeforeItReachesTheLeader(t *testing.T) {
 	mesh := nodetest.Start(t, "eu-west")
 	leader, proxy := mesh.In("eu-west"), mesh.AddNode("us-east", "proxy")
 	mesh.Cut(proxy.Name)
-	ana, bob := loggedIn(t, mesh, proxy, "ana@example.com"), loggedIn(t, mesh, proxy, "bob@example.com")
+	ana, bob := loginCLI(t, mesh, proxy, "ana@example.com"), loginCLI(t, mesh, proxy, "bob@example.com")
 	awaitTerminalStatus(t, mesh, ana, leader, http.StatusOK)
 
 	deactivateAna(t, leader)
@@ -279,11 +285,11 @@ func TestLoginWorksElsewhereBeforeItReachesTheLeader(t *testing.T) {
 	awaitTerminalStatus(t, mesh, bob, leader, http.StatusOK)
 }
 
-func TestTokenFromCutOffProxyIsRefusedWhereTheEndIsKnown(t *testing.T) {
+func TestTokenFromCutOffProxyIsRefusedWhereSessionIsKnownEnded(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	leader, proxy := mesh.In("eu-west"), mesh.AddNode("us-east", "proxy")
-	term := loggedIn(t, mesh, leader, "ana@example.com")
+	term := loginCLI(t, mesh, leader, "ana@example.com")
 	scenario.AwaitEmptyOutbox(mesh, leader)
 
 	mesh.Cut(proxy.Name)
@@ -293,7 +299,8 @@ func TestTokenFromCutOffProxyIsRefusedWhereTheEndIsKnown(t *testing.T) {
 
 	token, err := term.Token(t.Context(), proxy.URL(nodetest.EchoHost, ""))
 	if got := leader.Status(token, nodetest.EchoHost, "/whoami"); err != nil || got != http.StatusUnauthorized {
-		t.Errorf("status %d, %v", got, err)
+		t.Errorf("token from the cut-off proxy at the leader: got status %d and token error %v, want 401 and no error",
+			got, err)
 	}
 }
 
@@ -305,7 +312,7 @@ func TestUndeliveredSignInEndsWithItsSigningKey(t *testing.T) {
 	mesh.Cut(proxy.Name)
 	ana := proxy.SignIn("ana@example.com")
 	mesh.Drift(70 * time.Minute)
-	mesh.Eventually("her token has the leader's signature", func() bool {
+	mesh.Eventually("the leader's node has renewed Ana's session", func() bool {
 		mesh.Drift(time.Second) // a proxy remembers a failed renewal for a while
 		return ana.Poll(leader, nodetest.EchoHost, "/whoami") == http.StatusOK
 	})
@@ -334,7 +341,7 @@ func TestUndeliveredSignInEndsWithItsSigningKey(t *testing.T) {
 	})
 	mesh.Cut(bystander.Name)
 	mesh.Drift(20 * time.Minute)
-	bystander.Serves(ana, http.StatusUnauthorized) // without a leader
+	bystander.Serves(ana, http.StatusUnauthorized) // this proxy must refuse the session without a leader
 	leader.Serves(ana, http.StatusUnauthorized)
 }
 
@@ -351,7 +358,7 @@ func TestReturningBrowserCanRetryUntilLeaderIsBack(t *testing.T) {
 	proxy.Serves(ana, http.StatusServiceUnavailable)
 
 	mesh.Heal(proxy.Name)
-	mesh.Eventually("the same cookies are served", func() bool {
+	mesh.Eventually("the browser is served again with the same cookies", func() bool {
 		return ana.Poll(proxy, nodetest.EchoHost, "/whoami") == http.StatusOK
 	})
 }

@@ -29,6 +29,7 @@ func TestAnonymousRequestsCannotLockOutUsers(t *testing.T) {
 	const public = "{kind: Route, hosts: [" + nodetest.EchoHost + "], answer: {status: 200}, allow: [{anyone: true}], "
 	m.Apply(public + "name: open, path: /open}\n---\n" + public + "name: lax, path: /lax, audit: {on_failure: serve}}")
 	aggregator, us := m.In("eu-west"), m.In("us-east")
+
 	us.Stop()
 	us.Configure(func(c *node.Config) { c.Audit = node.Audit{SegmentBytes: 300 << 10, MaxBytes: 1200 << 10} })
 	us.Start()
@@ -39,7 +40,7 @@ func TestAnonymousRequestsCannotLockOutUsers(t *testing.T) {
 	aggregator.Stop()
 	for i := 0; visit("/open/") == http.StatusOK; i++ {
 		if i > 2000 {
-			t.Fatal("anonymous requests are never refused")
+			t.Fatal("more than 2000 anonymous requests were served without an aggregator, want them refused once their share of the spool is full")
 		}
 	}
 	us.Serves(ana, http.StatusOK)
@@ -49,17 +50,19 @@ func TestAnonymousRequestsCannotLockOutUsers(t *testing.T) {
 	us.Start()
 	us.EventuallyServes(ana)
 	if open, lax := visit("/open/"), visit("/lax/"); open != http.StatusServiceUnavailable || lax != http.StatusOK {
-		t.Errorf("after a restart: %d, and %d with on_failure: serve", open, lax)
+		t.Errorf("anonymous requests after a restart: got %d, and %d on the route with on_failure: serve; want 503 and 200",
+			open, lax)
 	}
 
 	aggregator.Start()
-	m.Eventually("that anonymous requests are served", func() bool { return visit("/open/") == http.StatusOK })
+	m.Eventually("anonymous requests are served again", func() bool { return visit("/open/") == http.StatusOK })
 }
 
 func TestApplyAndStatusNameAForwardingLoop(t *testing.T) {
 	t.Parallel()
 	m := nodetest.Start(t, "eu-west")
 	eu := m.In("eu-west")
+
 	route := func(name, upstream, more string) string {
 		return fmt.Sprintf("---\n{kind: Route, name: %[1]s, hosts: [%[2]s], path: /%[1]s, allow: [{anyone: true}], "+
 			"upstreams: [{url: %[3]q, server_name: %[2]s, ca: %[4]q}], %[5]s}\n", name, nodetest.EchoHost, upstream, m.CertPEM(), more)
@@ -76,6 +79,7 @@ func TestApplyAndStatusNameAForwardingLoop(t *testing.T) {
 	for _, d := range docs {
 		req.Resources = append(req.Resources, &iapmeshv1.Resource{Kind: d.Ref().Kind, Name: d.Ref().Name, Spec: d.JSON})
 	}
+
 	var warnings string
 	err = m.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
 		resp, err := iapmeshv1.NewConfigServiceClient(conn).Apply(ctx, req, o...)
@@ -84,12 +88,13 @@ func TestApplyAndStatusNameAForwardingLoop(t *testing.T) {
 	})
 	if err != nil || strings.Count(warnings, "forwarding loop") != 3 || !strings.Contains(warnings, "(self -> self)") ||
 		!strings.Contains(warnings, "(a -> b -> a)") {
-		t.Errorf("%v, with the warnings:\n%s", err, warnings)
+		t.Errorf("dry run: got error %v and the warnings:\n%s\nwant 3 forwarding loops, including self -> self and a -> b -> a",
+			err, warnings)
 	}
 
 	m.Apply(yaml)
 	if status := eu.Visit(nodetest.EchoHost, "/a/").StatusCode; status != http.StatusLoopDetected {
-		t.Fatalf("status %d", status)
+		t.Fatalf("status of a request in a forwarding loop = %d, want 508", status)
 	}
 	awaitOverloadWarning(m, "route a cannot be served: its requests are caught in a forwarding loop")
 }

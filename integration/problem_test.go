@@ -24,24 +24,26 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// unconnected is the transport of an engine without other members.
+// unconnected is a Raft transport for a store engine that has no other members.
 type unconnected struct{ net.Listener }
 
 func (unconnected) Dial(string, string, time.Duration) (net.Conn, error) {
 	return nil, errors.New("there is no other member")
 }
 
-// commitOffline restarts the only control node of a mesh, and meanwhile makes a commit that this release would
-// not make.
+// commitOffline stops the only control node of a mesh, commits a change directly to its Raft store, and
+// restarts it. Tests use it for commits that this release would never make.
 func commitOffline(t *testing.T, r *nodetest.Region, change func(store.Reader) store.Txn) (at store.Revision) {
 	t.Helper()
 	r.Stop()
 	defer r.Start()
+
 	config := r.Config()
 	id, err := identity.Read(t.Context(), config.SealedDirectory())
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -51,6 +53,7 @@ func commitOffline(t *testing.T, r *nodetest.Region, change func(store.Reader) s
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	ctx, stop := context.WithTimeout(t.Context(), nodetest.Patience)
 	ended := make(chan error, 1)
 	go func() { ended <- engine.Run(ctx) }()
@@ -74,6 +77,7 @@ func awaitProblem(mesh *nodetest.Mesh, r *nodetest.Region, cause, says string) {
 		return code == http.StatusServiceUnavailable && strings.Contains(body, says) &&
 			strings.Contains(r.Metrics(), `iapmesh_node_problem{cause="`+cause+`"} 1`)
 	})
+
 	mesh.Eventually("status names "+r.Name, func() bool {
 		status, _ := mesh.TryStatus()
 		return slices.ContainsFunc(status.GetWarnings(), func(w *iapmeshv1.Warning) bool {
@@ -100,21 +104,22 @@ func rolloutOf(t *testing.T, mesh *nodetest.Mesh, at store.Revision) (rollout *i
 	return rollout
 }
 
-func TestANodeThatDoesNotUnderstandTheStateServesNobody(t *testing.T) {
+func TestNodeRefusesRequestsWhenItCannotParseState(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	control, proxy := mesh.In("eu-west"), mesh.AddNode("px", "proxy")
 	ana := proxy.SignIn("ana@example.com")
+
 	wantRefusal := func(at store.Revision, cause, says string) {
 		t.Helper()
 		awaitProblem(mesh, proxy, cause, says)
 		awaitProblem(mesh, control, cause, says)
 		resp, err := ana.Try(proxy, nodetest.EchoHost, "/whoami")
 		if err != nil || resp.StatusCode != http.StatusServiceUnavailable {
-			t.Errorf("%s: a request: %v, %v", cause, resp, err)
+			t.Errorf("problem %s: got response %v and error %v, want 503", cause, resp, err)
 		}
 		if r := rolloutOf(t, mesh, at); r.InForce != 0 || r.Complete || !strings.Contains(r.Behind[0].Problem, says) {
-			t.Errorf("%s: rollout: %v", cause, r)
+			t.Errorf("problem %s: rollout = %v, want it incomplete, in force on no node, and naming the problem", cause, r)
 		}
 	}
 
@@ -125,7 +130,7 @@ func TestANodeThatDoesNotUnderstandTheStateServesNobody(t *testing.T) {
 	select {
 	case <-stream:
 	case <-time.After(nodetest.Patience):
-		t.Error("an open stream goes on")
+		t.Error("a stream stays open on the node that cannot parse the state, want it closed")
 	}
 
 	ref, spec := resource.Ref{Kind: "Zone", Name: "new"}, []byte(`{"kind":"Zone","name":"new","planet":"mars"}`)
@@ -138,16 +143,17 @@ func TestANodeThatDoesNotUnderstandTheStateServesNobody(t *testing.T) {
 	})
 	wantRefusal(at, "configuration", "Zone/new: json: unknown field")
 
-	// An administrator can replace what the leader cannot read.
+	// An administrator can replace the resource that the leader cannot parse.
 	mesh.AwaitRollout(mesh.Apply(mesh.Configuration() + "\n---\nkind: Zone\nname: new\n"))
 	proxy.EventuallyServes(ana)
 }
 
-func TestALostGroupKeyIsNotReplaced(t *testing.T) {
+func TestMissingRecipientGroupKeyIsNotRegenerated(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	control := mesh.In("eu-west")
 	ana := control.SignIn("ana@example.com")
+
 	path := state.RecipientGroupPath(keyring.GroupControl)
 	var group store.Entry
 	commitOffline(t, control, func(s store.Reader) store.Txn {
@@ -155,14 +161,14 @@ func TestALostGroupKeyIsNotReplaced(t *testing.T) {
 		return store.Txn{Deletes: []string{path}}
 	})
 	awaitProblem(mesh, control, "secrets", "this node cannot decrypt its secrets: secret control/")
-	mesh.RotateSigningKeys() // the leader has run its tasks since
+	mesh.RotateSigningKeys() // by the time this returns, the leader has run its background tasks
 
 	commitOffline(t, control, func(s store.Reader) store.Txn {
 		if _, err := s.Get(t.Context(), path); err == nil {
-			t.Error("the leader has made a new key for the group")
+			t.Error("the leader generated a new key for the control group, want the missing key left alone")
 		}
 		return store.Txn{Puts: []store.Entry{group}}
 	})
 	control.AwaitReady()
-	mesh.AddNode("px", "proxy").EventuallyServes(ana) // the CA's key is still there
+	mesh.AddNode("px", "proxy").EventuallyServes(ana) // a join succeeds, so the CA's key is still readable
 }

@@ -23,7 +23,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// storedProfile is an owner's profile file. Copying the value copies the file.
+// storedProfile models an owner's profile file. Copying the value is like copying the file.
 type storedProfile struct {
 	t    *testing.T
 	file profile.Profile
@@ -92,7 +92,8 @@ func (p storedProfile) renewed() storedProfile {
 	return p
 }
 
-// wantProfileWarnings compares the warnings about profiles, each written as its code and its subject.
+// wantProfileWarnings checks the mesh's warnings about profiles. Each wanted warning is written as "CODE
+// SUBJECT".
 func wantProfileWarnings(t *testing.T, mesh *nodetest.Mesh, when string, want ...string) {
 	t.Helper()
 	var got []string
@@ -104,7 +105,7 @@ func wantProfileWarnings(t *testing.T, mesh *nodetest.Mesh, when string, want ..
 
 	slices.Sort(got)
 	if diff := cmp.Diff(want, got); diff != "" {
-		t.Errorf("%s (-want +got):\n%s", when, diff)
+		t.Errorf("profile warnings %s (-want +got):\n%s", when, diff)
 	}
 }
 
@@ -116,18 +117,18 @@ func TestStatusNamesExpiringProfilesThatAreInUse(t *testing.T) {
 	nightly, terraform, container := issue("nightly"), issue("terraform"), issue("container")
 	abandoned, leaver := issue("abandoned"), issue("leaver")
 
-	letPass(mesh, 40*oneDay, eu)
+	advanceClocks(mesh, 40*oneDay, eu)
 	abandoned.plan()
 
-	letPass(mesh, 20*oneDay, eu)
+	advanceClocks(mesh, 20*oneDay, eu)
 	mesh.RenewProfile()
 	nightly.saveSnapshot()
 	terraform.plan()
 	leaver.plan()
-	container.renewed() // the file is lost with the container
+	container.renewed() // the renewed file is discarded, as if it were lost with the container
 	wantProfileWarnings(t, mesh, "on day 60")
 
-	letPass(mesh, 20*oneDay, eu)
+	advanceClocks(mesh, 20*oneDay, eu)
 	container.renewed()
 	eu.Stop()
 	eu.Start()
@@ -142,10 +143,10 @@ func TestStatusNamesExpiringProfilesThatAreInUse(t *testing.T) {
 	wantProfileWarnings(t, mesh, "after a renewal and a revocation", "profile_copy container",
 		"profile_in_use nightly")
 
-	letPass(mesh, 20*oneDay, eu)
+	advanceClocks(mesh, 20*oneDay, eu)
 	wantProfileWarnings(t, mesh, "on day 100", "profile_in_use nightly")
 
-	letPass(mesh, 20*oneDay, eu)
+	advanceClocks(mesh, 20*oneDay, eu)
 	wantProfileWarnings(t, mesh, "on day 120")
 }
 
@@ -163,16 +164,17 @@ func TestNewLeaderKnowsTheLastSnapshotAndWhoSavedIt(t *testing.T) {
 
 	client := nightly.dial()
 	defer client.Close()
-	_, err := backup.State(t.Context(), client) // as "migrate store" does
+	_, err := backup.State(t.Context(), client) // read the state as "iapmesh migrate store" does, which must not count as a snapshot
 	must.Do(t, err)
 	if at, exported := lastSnapshotMetric(mesh.Leader()); exported {
-		t.Errorf("before the first snapshot, the metric says %s", at)
+		t.Errorf("last-snapshot metric before the first snapshot = %s, want it absent", at)
 	}
 
-	letPass(mesh, 80*oneDay, mesh.Regions()...)
+	advanceClocks(mesh, 80*oneDay, mesh.Regions()...)
 	mesh.RenewProfile()
 	before := mesh.Now().Add(-time.Minute)
-	mesh.Eventually("the snapshot is recorded", func() bool { // an election can interrupt the record
+	// Retry, because an election can interrupt the commit that records the snapshot.
+	mesh.Eventually("the snapshot is recorded", func() bool {
 		nightly.saveSnapshot()
 		at, _ := lastSnapshotMetric(mesh.Leader())
 		return at.After(before) && slices.ContainsFunc(mesh.Status().Warnings,
@@ -180,7 +182,7 @@ func TestNewLeaderKnowsTheLastSnapshotAndWhoSavedIt(t *testing.T) {
 	})
 
 	mesh.Leader().Stop()
-	mesh.Eventually("the new leader exports the time", func() bool {
+	mesh.Eventually("the new leader's metrics have the time of the last snapshot", func() bool {
 		at, _ := lastSnapshotMetric(mesh.Leader())
 		return at.After(before)
 	})

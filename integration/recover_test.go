@@ -22,24 +22,26 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestASurvivorRecoversTheMesh(t *testing.T) {
+func TestRecoverRebuildsMeshFromSurvivingControlNode(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	mesh.AddNode("edge", "proxy")
 	survivor := mesh.In("eu-west")
 	ana, bob := survivor.SignIn("ana@example.com"), survivor.SignIn("bob@example.com")
 	mesh.Block(bob.Subject)
-	survivor.EventuallyRefuses(bob) // a quorum could know it without the survivor
+	survivor.EventuallyRefuses(bob) // wait, because a quorum could commit the block without the survivor
 
 	if _, err := survivor.Recover(); !fault.Is(err, fault.Conflict) {
-		t.Errorf("recover beside the node that runs: %v, want Conflict", err)
+		t.Errorf("Recover while the node is running: got error %v, want Conflict", err)
 	}
+
 	mesh.In("us-east").Stop()
-	mesh.In("ap-south").Stop() // for good: no quorum is left
+	mesh.In("ap-south").Stop() // both nodes are lost permanently, so there is no quorum
 	survivor.Stop()
 	if _, err := mesh.In("edge").Recover(); !fault.Is(err, fault.Invalid) {
-		t.Errorf("recover from a node that holds no state: %v, want Invalid", err)
+		t.Errorf("Recover on a proxy, which holds no state: got error %v, want Invalid", err)
 	}
+
 	made, err := survivor.Recover(keyring.Denial{Kind: keyring.DenySubject, Value: "dev/carol", Block: true,
 		Source: keyring.FromAuditLog, At: time.Now()})
 	if err != nil {
@@ -47,16 +49,17 @@ func TestASurvivorRecoversTheMesh(t *testing.T) {
 	}
 	if !slices.ContainsFunc(made.Status.Refused,
 		func(d *iapmeshv1.Denial) bool { return d.Value == "dev/carol" && d.Block }) {
-		t.Errorf("what the audit log remembers is not refused: %v", made.Status.Refused)
+		t.Errorf("denials after the recovery = %v, want the block of dev/carol from the audit log", made.Status.Refused)
 	}
 	if made.Status.Revision.Epoch != 2 || len(made.Status.Nodes) != 1 || made.Status.Nodes[0].Name != "edge-1" {
-		t.Errorf("recovered: %v", made.Status)
+		t.Errorf("status after the recovery = %v, want epoch 2 and only the node edge-1", made.Status)
 	}
 	if names, err := os.ReadDir(filepath.Join(made.Before, "wal")); err != nil || len(names) == 0 {
-		t.Errorf("the old engine was not kept in %s: %v", made.Before, err)
+		t.Errorf("the old Raft log was not kept in %s (read error: %v)", made.Before, err)
 	}
+
 	survivor.Start()
-	closed(t, mesh, []string{"eu-west"}, ana, bob)
+	requireClosedByRestore(t, mesh, []string{"eu-west"}, ana, bob)
 	if got := mesh.Node("us-east-1").Node.State; got != iapmeshv1.NodeState_NODE_STATE_LEFT {
 		t.Errorf("us-east-1 is %s, want left", got)
 	}
@@ -68,14 +71,16 @@ func TestASurvivorRecoversTheMesh(t *testing.T) {
 			func() bool { return region.TrySignIn("ana@example.com").StatusCode == http.StatusOK })
 		region.EventuallyRefuses(ana)
 		region.EventuallyRefuses(bob)
-		blocks(t, mesh, region, "bob@example.com")
+		requireSignInBlocked(t, mesh, region, "bob@example.com")
 	}
-	// A control node that was lost comes back empty, under its old name, and votes.
+
+	// A lost control node rejoins with an empty disk under its old name, and becomes a voter again.
 	for _, name := range []string{"us-east", "ap-south"} {
 		mesh.In(name).Wipe(survivor)
 		mesh.In(name).Start()
 		mesh.In(name).AwaitReady()
 	}
+
 	mesh.AwaitVoters()
 	fresh := mesh.In("us-east").SignIn("ana@example.com")
 	for _, region := range mesh.Regions() {
@@ -83,13 +88,14 @@ func TestASurvivorRecoversTheMesh(t *testing.T) {
 	}
 }
 
-// What a quorum decided without the survivor may be in the audit logs that lie on its own disk.
-func TestASurvivorReadsTheTrailsOnItsOwnDisk(t *testing.T) {
+// Decisions that a quorum made without the survivor may be in the audit logs on the survivor's own disk.
+func TestRecoverReadsDenialsFromLocalAuditLog(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	survivor := mesh.In("eu-west")
 	bob := survivor.SignIn("bob@example.com")
 	survivor.Stop()
+
 	log, behind := filepath.Join(survivor.DataDir(), "raft"), filepath.Join(t.TempDir(), "behind")
 	replace := func(dir, by string) {
 		t.Helper()
@@ -98,15 +104,16 @@ func TestASurvivorReadsTheTrailsOnItsOwnDisk(t *testing.T) {
 		}
 	}
 	replace(behind, log)
+
 	survivor.Start()
 	survivor.AwaitReady()
 	mesh.Block(bob.Subject)
-	mesh.Eventually("the audit log remembers bob", func() bool {
+	mesh.Eventually("the audit log has Bob's block", func() bool {
 		return slices.ContainsFunc(mesh.AuditLog(time.Now().Add(-time.Hour)),
 			func(d keyring.Denial) bool { return d.Value == bob.Subject })
 	})
 	survivor.Stop()
-	replace(log, behind) // as if it had not followed to the end
+	replace(log, behind) // roll back the Raft log, as if the survivor had fallen behind
 
 	made, err := survivor.Recover()
 	if err != nil {
@@ -115,53 +122,57 @@ func TestASurvivorReadsTheTrailsOnItsOwnDisk(t *testing.T) {
 	if !slices.ContainsFunc(made.Status.Refused, func(d *iapmeshv1.Denial) bool {
 		return d.Kind == "user" && d.Value == bob.Subject && d.Block && d.Source == keyring.FromAuditLog
 	}) {
-		t.Errorf("refused: %v, want bob, of whom its own trails know", made.Status.Refused)
+		t.Errorf("denials after the recovery = %v, want Bob's block from the local audit log", made.Status.Refused)
 	}
 	survivor.Start()
 	mesh.Confirm()
-	blocks(t, mesh, survivor, "bob@example.com")
+	requireSignInBlocked(t, mesh, survivor, "bob@example.com")
 }
 
-func TestAControlNodeThatWasLeftBehindTellsWhatItRemembers(t *testing.T) {
+func TestControlNodeLeftOutOfRecoveryReportsItsDenials(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	survivor, behind := mesh.In("eu-west"), mesh.In("us-east")
 	mallory := survivor.SignIn("mallory@example.com")
+
 	survivor.Stop()
-	mesh.Block(mallory.Subject) // which the survivor does not know, and us-east does
+	mesh.Block(mallory.Subject) // us-east learns of this block, but the stopped survivor does not
 	behind.EventuallyRefuses(mallory)
 	behind.Stop()
-	mesh.In("ap-south").Stop() // for good
+	mesh.In("ap-south").Stop() // lost permanently
+
 	if _, err := survivor.Recover(); err != nil {
 		t.Fatal(err)
 	}
 	survivor.Start()
-	mesh.Eventually("the list", func() bool {
+
+	mesh.Eventually("the recovered mesh has a leader", func() bool {
 		status, err := mesh.TryStatus()
 		return err == nil &&
 			status.Leader != ""
 	})
 	if refused := mesh.Pending().Refused; len(refused) != 0 {
-		t.Fatalf("the survivor knows already: %v", refused)
+		t.Fatalf("denials before us-east has reported = %v, want none", refused)
 	}
 
-	behind.Start() // its log is on its disk
+	behind.Start() // the node still has the block in its Raft log
 	var removed *membership.RemovedError
 	if err := behind.AwaitEnd(); !errors.As(err, &removed) || removed.State != keyring.NodeLeft {
-		t.Errorf("the node that was left behind ended with %v", err)
+		t.Errorf("the node that was left out of the recovery exited with %v, want a RemovedError with the state left", err)
 	}
-	told := false
+
+	reportedByNode := false
 	for _, d := range mesh.Pending().Refused {
-		told = told || d.Kind == "user" && d.Value == mallory.Subject && d.Block &&
+		reportedByNode = reportedByNode || d.Kind == "user" && d.Value == mallory.Subject && d.Block &&
 			d.Source == "node/"+removed.NodeID
 	}
-	if !told {
-		t.Errorf("refused: %v, want mallory, of whom us-east has told", mesh.Pending().Refused)
+	if !reportedByNode {
+		t.Errorf("pending denials = %v, want Mallory's block as reported by us-east", mesh.Pending().Refused)
 	}
 	mesh.Confirm()
-	blocks(t, mesh, survivor, "mallory@example.com")
+	requireSignInBlocked(t, mesh, survivor, "mallory@example.com")
 
-	// us-east has confirmed that it stopped. Nothing is known of ap-south.
+	// us-east has confirmed that it stopped, but ap-south has not been heard from.
 	var unconfirmed []string
 	var resp *iapmeshv1.RevokeResponse
 	must.Do(t, mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, opts ...grpc.CallOption) (err error) {
@@ -173,43 +184,48 @@ func TestAControlNodeThatWasLeftBehindTellsWhatItRemembers(t *testing.T) {
 		unconfirmed = append(unconfirmed, n.Region+": "+n.Problem)
 	}
 	if want := []string{"ap-south: replaced by a restore"}; !slices.Equal(unconfirmed, want) {
-		t.Errorf("unconfirmed nodes: %q, want %q", unconfirmed, want)
+		t.Errorf("unconfirmed nodes = %q, want %q", unconfirmed, want)
 	}
 }
 
-func TestAMeshIsFoundedAnewFromASnapshot(t *testing.T) {
+func TestMeshIsRecreatedFromSnapshotAndKeepsLaterBlocks(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	edge := mesh.AddNode("edge", "proxy")
 	ana, bob, mallory := edge.SignIn("ana@example.com"), edge.SignIn("bob@example.com"),
 		edge.SignIn("mallory@example.com")
+
 	saved := mesh.Save("mesh.snapshot")
 	mesh.Block(bob.Subject)
 	var reported []keyring.Denial
-	mesh.Eventually("the audit log remembers bob", func() bool {
+	mesh.Eventually("the audit log has Bob's block", func() bool {
 		reported = mesh.AuditLog(time.Now().Add(-time.Hour))
 		return slices.ContainsFunc(reported, func(d keyring.Denial) bool {
 			return d.Kind == keyring.DenySubject && d.Value == bob.Subject && d.Block
 		})
 	})
-	mesh.Block(mallory.Subject) // which no audit log tells, but the proxy knows
+	mesh.Block(mallory.Subject) // this block is not among the reported denials, so only the proxy knows of it
 	edge.EventuallyRefuses(mallory)
+
 	// All control nodes are lost, and with them the state.
 	for _, name := range []string{"eu-west", "us-east", "ap-south"} {
 		mesh.In(name).Stop()
 	}
-	edge.Serves(ana, http.StatusOK) // the proxy goes on by what it knows
+	edge.Serves(ana, http.StatusOK) // the proxy keeps serving from its local view
 
-	anew := mesh.In("eu-west")
+	recreated := mesh.In("eu-west")
 	mesh.Cut("edge")
-	anew.Rebootstrap(saved, reported...)
-	anew.Start()
-	closed(t, mesh, []string{"eu-west"}, ana, bob)
+	recreated.Rebootstrap(saved, reported...)
+	recreated.Start()
+	requireClosedByRestore(t, mesh, []string{"eu-west"}, ana, bob)
+
 	if err := mesh.TryConfirm(); !fault.Is(err, fault.Conflict) ||
 		!strings.Contains(err.Error(), "has not reported its denials yet: edge-1") {
-		t.Errorf("confirmed before the proxy could tell what it remembers: %v", err)
+		t.Errorf("confirm the restore before the proxy has reported its denials: got error %v, want Conflict that names edge-1",
+			err)
 	}
 	mesh.Heal("edge")
+
 	states := map[string]iapmeshv1.NodeState{}
 	for _, n := range mesh.Status().Nodes {
 		if n.Node.Name != "eu-west-1" || n.Node.State != iapmeshv1.NodeState_NODE_STATE_ACTIVE {
@@ -221,12 +237,13 @@ func TestAMeshIsFoundedAnewFromASnapshot(t *testing.T) {
 		"us-east-1": iapmeshv1.NodeState_NODE_STATE_LEFT, "ap-south-1": iapmeshv1.NodeState_NODE_STATE_LEFT,
 	} {
 		if states[name] != want {
-			t.Errorf("%s is %s, want %s", name, states[name], want)
+			t.Errorf("state of %s after the restore = %s, want %s", name, states[name], want)
 		}
 	}
-	// The proxy is told by the new control node, and serves nobody by what it knew.
-	closed(t, mesh, []string{"edge"}, ana, bob, mallory)
-	mesh.Eventually("the proxy has told that mallory is blocked", func() bool {
+
+	// The proxy learns of the restore from the new control node, and stops serving from its old view.
+	requireClosedByRestore(t, mesh, []string{"edge"}, ana, bob, mallory)
+	mesh.Eventually("the proxy has reported that Mallory is blocked", func() bool {
 		for _, d := range mesh.Pending().Refused {
 			if d.Kind == "user" && d.Value == mallory.Subject && strings.HasPrefix(d.Source, "node/") {
 				return true
@@ -234,44 +251,49 @@ func TestAMeshIsFoundedAnewFromASnapshot(t *testing.T) {
 		}
 		return false
 	})
+
 	mesh.Confirm()
-	for _, region := range []*nodetest.Region{anew, edge} { // the proxy comes back by itself
+	for _, region := range []*nodetest.Region{recreated, edge} { // the proxy recovers without intervention
 		mesh.Eventually(region.Name+" signs in",
 			func() bool { return region.TrySignIn("ana@example.com").StatusCode == http.StatusOK })
 		for _, user := range []string{"bob@example.com", "mallory@example.com"} {
-			blocks(t, mesh, region, user)
+			requireSignInBlocked(t, mesh, region, user)
 		}
 		region.EventuallyRefuses(ana)
 	}
 	mesh.Eventually("edge-1 reports to the new leader", func() bool { return mesh.Node("edge-1").Live })
-	// A node joins the mesh that was created again, by a key of before.
+	// A new node can join the recreated mesh with a key from before the snapshot.
 	mesh.AddNode("late", "proxy")
 }
 
-// A state may refuse far more than one call tells; what a node does not get said is said as soon as it can,
-// to the last.
-func TestANodeTellsAllThatItRemembers(t *testing.T) {
+// A node may know of far more denials than fit in one report. It must send the rest as soon as it can,
+// until all are reported.
+func TestNodeReportsAllDenialsInSeveralBatches(t *testing.T) {
 	t.Parallel()
 	const many = 300
 	mesh := nodetest.Start(t, "eu-west")
 	edge := mesh.AddNode("edge", "proxy")
 	mallory := edge.SignIn("mallory@example.com")
 	saved := mesh.Save("mesh.snapshot")
+
 	for i := range many {
 		mesh.Block(fmt.Sprintf("dev/left-%03d", i))
 	}
 	mesh.Block(mallory.Subject)
 	edge.EventuallyRefuses(mallory)
-	anew := mesh.In("eu-west")
-	anew.Stop()
-	anew.Rebootstrap(saved)
-	anew.Start()
-	mesh.Eventually("the list", func() bool {
+
+	recreated := mesh.In("eu-west")
+	recreated.Stop()
+	recreated.Rebootstrap(saved)
+	recreated.Start()
+
+	mesh.Eventually("the restored mesh has a leader", func() bool {
 		status, err := mesh.TryStatus()
 		return err == nil &&
 			status.Leader != ""
 	})
 	mesh.Confirm()
+
 	blocked := 0
 	for _, d := range mesh.Pending().Refused {
 		if d.Kind == "user" && d.Block {
@@ -281,10 +303,10 @@ func TestANodeTellsAllThatItRemembers(t *testing.T) {
 	if blocked != many+1 {
 		t.Errorf("%d users are blocked after the confirmation, want %d", blocked, many+1)
 	}
-	blocks(t, mesh, anew, "mallory@example.com")
+	requireSignInBlocked(t, mesh, recreated, "mallory@example.com")
 }
 
-func TestARestoreIntoAUsedEpochSaysWhichEpochToUse(t *testing.T) {
+func TestRestoreIntoUsedEpochSuggestsNextEpoch(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	mesh.AddNode("edge", "proxy")
@@ -293,24 +315,25 @@ func TestARestoreIntoAUsedEpochSaysWhichEpochToUse(t *testing.T) {
 	mesh.Confirm()
 	mesh.Eventually("the proxy is in the new epoch",
 		func() bool { return mesh.Node("edge-1").GetReport().GetRevision().GetEpoch() == 2 })
-	anew := mesh.In("eu-west")
-	anew.Stop()
-	anew.Rebootstrap(saved)
-	anew.Start()
+
+	recreated := mesh.In("eu-west")
+	recreated.Stop()
+	recreated.Rebootstrap(saved)
+	recreated.Start()
 
 	const advice = "edge-1 is in epoch 2: restore again with --epoch 3"
-	mesh.Eventually("the status says it", func() bool {
+	mesh.Eventually("the mesh's status advises restoring with --epoch 3", func() bool {
 		status, _ := mesh.TryStatus()
 		return slices.ContainsFunc(status.GetWarnings(),
 			func(w *iapmeshv1.Warning) bool { return strings.Contains(w.Text, advice) })
 	})
 	if problems := mesh.Pending().Problems; len(problems) != 1 || !strings.Contains(problems[0], advice) {
-		t.Errorf("the list says %q", problems)
+		t.Errorf("problems of the pending restore = %q, want only the advice %q", problems, advice)
 	}
 	if err := mesh.TryConfirm(); !fault.Is(err, fault.Conflict) || !strings.Contains(err.Error(), advice) {
-		t.Errorf("confirm: %v", err)
+		t.Errorf("confirm the restore: got error %v, want Conflict with %q", err, advice)
 	}
 	if why := mesh.In("edge").Unready(); !strings.Contains(why, "the mesh was restored") {
-		t.Errorf("the proxy has not stopped: /readyz says %q", why)
+		t.Errorf("/readyz of the proxy = %q, want it unready because \"the mesh was restored\"", why)
 	}
 }

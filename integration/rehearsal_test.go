@@ -30,7 +30,7 @@ func awaitDoctorCause(t *testing.T, mesh *nodetest.Mesh, text string) {
 	})
 }
 
-func TestDeadJoinKeyIsAWarning(t *testing.T) {
+func TestUnusableJoinKeyCausesWarning(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	key := mesh.IssueKey("fleet", nil)
@@ -51,7 +51,7 @@ func TestDeadJoinKeyIsAWarning(t *testing.T) {
 	awaitWarnings(t, mesh)
 }
 
-func TestStaleJoinAddressesAreAWarning(t *testing.T) {
+func TestDoctorFindsStaleJoinAddresses(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	front := mesh.AddNode("front", "proxy")
@@ -74,7 +74,7 @@ func TestStaleJoinAddressesAreAWarning(t *testing.T) {
 	})
 }
 
-func TestJoinTokenIsRehearsedWithoutUsingTheKey(t *testing.T) {
+func TestJoinDryRunChecksTokenWithoutUsingKey(t *testing.T) {
 	t.Parallel()
 	mesh, platform := nodetest.Start(t, "eu-west"), platformtest.Start(t)
 	secret := mesh.NewSecret().AsPublic()
@@ -96,7 +96,9 @@ func TestJoinTokenIsRehearsedWithoutUsingTheKey(t *testing.T) {
 	mesh.AddNodeWith("pod", nodetest.NodeOptions{Key: nodetest.Key{File: keyFile}, Probes: true,
 		Token: node.JoinToken{File: tokenFile}})
 
-	// The key has a copy of the platform's former signing key. With the unused token, max_active is full.
+	// The key's token rule has a copy of the platform's signing key, which is now replaced, so new tokens fail
+	// the dry run. Older tokens must cause no warning, whether they are spent, expired, or unused while
+	// max_active is reached.
 	platform.ReplaceKey()
 	for _, harmless := range []string{unused, spent, expired} {
 		write(tokenFile, platform.Pod(audience, mesh.Now(), nil))
@@ -107,7 +109,7 @@ func TestJoinTokenIsRehearsedWithoutUsingTheKey(t *testing.T) {
 		awaitWarnings(t, mesh)
 	}
 
-	// This join is recorded after anything that the rehearsals might have recorded.
+	// This join is recorded after anything that the dry runs might have recorded.
 	mesh.AddNode("last", "proxy")
 	var joins []*iapmeshv1.QueryResponse
 	mesh.Eventually("the last join is stored", func() bool {
@@ -117,15 +119,15 @@ func TestJoinTokenIsRehearsedWithoutUsingTheKey(t *testing.T) {
 	})
 	for _, r := range joins {
 		if strings.Contains(string(r.Record), "refused") {
-			t.Errorf("a rehearsal is in the audit log: %s", r.Record)
+			t.Errorf("a refused dry run is in the audit log, want none: %s", r.Record)
 		}
 	}
 	if uses := mesh.Key(secret.ID()).Key.Uses; uses != 1 {
-		t.Errorf("the key has %d uses", uses)
+		t.Errorf("uses of the key = %d, want 1: dry runs must not count", uses)
 	}
 }
 
-func TestFailingJoinTokenCommandIsAWarning(t *testing.T) {
+func TestFailingJoinTokenCommandCausesWarning(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	proxy := mesh.AddNodeWith("px", nodetest.NodeOptions{Key: mesh.IssueKey("fleet", nil), Probes: true})
@@ -136,8 +138,8 @@ func TestFailingJoinTokenCommandIsAWarning(t *testing.T) {
 	awaitWarnings(t, mesh, "join_key join.token.command fails")
 }
 
-func TestVaultSealIsRehearsed(t *testing.T) {
-	vault := new(transit)
+func TestVaultSealProblemsCauseRestartWarnings(t *testing.T) {
+	vault := new(fakeVaultTransit)
 	var left, renewals atomic.Int64
 	left.Store(3600)
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -169,7 +171,7 @@ func TestVaultSealIsRehearsed(t *testing.T) {
 	home.RestartWithProbes()
 	awaitWarnings(t, mesh, "restart the Vault token could not be renewed beyond")
 
-	vault.answer(http.StatusForbidden)
+	vault.failWithStatus(http.StatusForbidden)
 	awaitDoctorCause(t, mesh, "none of the key providers can unseal it")
 	awaitWarnings(t, mesh, "restart hashivault://mesh")
 

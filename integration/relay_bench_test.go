@@ -12,9 +12,9 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-// BenchmarkRelayed compares requests to one site at two proxies: one has a connection to it, and is the relay of
-// the other. It reports the CPU time of the whole process, without that of client and application.
-// Budget: a ratio of 1.5.
+// BenchmarkRelayed compares requests to one site through two proxies: one has a direct connection to the
+// site, and the other uses the first as a relay. It reports the CPU time of the whole process, minus the
+// CPU time of the client and the application. The budget is a ratio of 1.5.
 func BenchmarkRelayed(b *testing.B) {
 	const rounds = 10
 	m := startRelayed(b, 0)
@@ -23,10 +23,11 @@ func BenchmarkRelayed(b *testing.B) {
 	plain, secure := httptest.NewServer(app), m.Serve(app)
 	defer plain.Close()
 	m.Apply(m.Configuration() + routeInto("plant", "plant-app", plain.URL))
-	m.cutsHome()
+
+	m.cutHomeFromSite()
 	near, ana := m.relays[0], m.home.SignIn("ana@example.com")
 	near.EventuallyServes(ana)
-	ways := []struct {
+	targets := []struct {
 		client *http.Client
 		url    string
 	}{
@@ -34,16 +35,18 @@ func BenchmarkRelayed(b *testing.B) {
 		{clientAt(ana, near.Config().Listen.Proxy), near.URL(nodetest.EchoHost, "/plant-app")},
 		{clientAt(ana, m.home.Config().Listen.Proxy), m.home.URL(nodetest.EchoHost, "/plant-app")},
 	}
+
 	cpu := func() float64 {
 		var u syscall.Rusage
 		_ = syscall.Getrusage(syscall.RUSAGE_SELF, &u)
 		return float64(u.Utime.Nano()+u.Stime.Nano()) / 1000
 	}
+
 	for name, users := range map[string]int{"users=1": 1, "users=32": 32} {
 		b.Run(name, func(b *testing.B) {
-			each, spent := max(b.N/users, 1), make([][]float64, len(ways))
-			for range rounds + 1 { // the first makes the connections
-				for i, way := range ways {
+			each, spent := max(b.N/users, 1), make([][]float64, len(targets))
+			for range rounds + 1 { // the first round only establishes the connections
+				for i, way := range targets {
 					before := cpu()
 					var running sync.WaitGroup
 					for range users {
@@ -51,7 +54,7 @@ func BenchmarkRelayed(b *testing.B) {
 							for range each {
 								res, err := way.client.Get(way.url)
 								if err != nil || res.StatusCode != http.StatusOK {
-									b.Errorf("%s: %v, %v", way.url, res, err)
+									b.Errorf("GET %s: got response %v and error %v, want 200", way.url, res, err)
 									return
 								}
 								_, _ = io.Copy(io.Discard, res.Body)
@@ -70,7 +73,8 @@ func BenchmarkRelayed(b *testing.B) {
 			b.ReportMetric(relayed/direct, "relayed/direct")
 		})
 	}
+
 	if !isRelaying(near) {
-		b.Error("nothing was relayed")
+		b.Error("the relay has no relayed connection, so the benchmark did not measure relaying")
 	}
 }

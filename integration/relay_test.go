@@ -21,15 +21,15 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// relayed is a mesh whose site reaches only the proxies that are meant as relays.
-type relayed struct {
+// relayMesh is a mesh whose dial-out site can reach only the proxies that are meant to be relays.
+type relayMesh struct {
 	*nodetest.Mesh
 	home, plant *nodetest.Region
 	relays      []*nodetest.Region
 }
 
-func startRelayed(t testing.TB, relays int) *relayed {
-	m := &relayed{Mesh: nodetest.StartPatient(t, "eu-west")}
+func startRelayed(t testing.TB, relays int) *relayMesh {
+	m := &relayMesh{Mesh: nodetest.StartPatient(t, "eu-west")}
 	m.home = m.In("eu-west")
 	for i := range relays {
 		m.relays = append(m.relays, m.AddNode(fmt.Sprint("relay", i), "proxy"))
@@ -38,10 +38,11 @@ func startRelayed(t testing.TB, relays int) *relayed {
 	return m
 }
 
-// cutsHome returns when the site reaches all proxies but the first.
-func (m *relayed) cutsHome() {
+// cutHomeFromSite cuts the site's connections to the first proxy, and waits until the site is connected
+// only to the relays.
+func (m *relayMesh) cutHomeFromSite() {
 	m.home.CutSpares()
-	m.Eventually("the site is connected to its relays alone", func() bool {
+	m.Eventually("the site is connected only to the relays", func() bool {
 		r := m.Node("plant-1").GetReport().GetDialOut()
 		return int(r.GetConnected()) == len(m.relays) && r.Links[0].Relayed && r.Links[0].NodeName == "eu-west-1"
 	})
@@ -51,9 +52,9 @@ func isRelaying(r *nodetest.Region) bool {
 	return !strings.Contains(r.Metrics(), "\niapmesh_relay_connections 0\n")
 }
 
-// inUse removes the first relay that has a connection from the list, and returns it.
-func (m *relayed) inUse() (r *nodetest.Region) {
-	m.Eventually("a proxy relays", func() bool {
+// takeActiveRelay waits until a relay has a connection, removes that relay from m.relays, and returns it.
+func (m *relayMesh) takeActiveRelay() (r *nodetest.Region) {
+	m.Eventually("one of the relays has a relayed connection", func() bool {
 		i := slices.IndexFunc(m.relays, isRelaying)
 		if i >= 0 {
 			r = m.relays[i]
@@ -84,23 +85,25 @@ func awaitEnd(t *testing.T, stream <-chan struct{}, what string) {
 	}
 }
 
-func TestAProxyThatASiteCannotReachUsesARelay(t *testing.T) {
+func TestProxyUnreachableFromSiteUsesRelay(t *testing.T) {
 	t.Parallel()
 	m := startRelayed(t, 1)
 	ana := m.home.SignIn("ana@example.com")
-	onlyIn(m.Mesh, "plant")
-	m.cutsHome()
+	pinUpstreamsToRegion(m.Mesh, "plant")
+	m.cutHomeFromSite()
+
 	if echo := m.home.EventuallyServes(ana); echo.ServedBy != "plant" {
-		t.Errorf("a node of region %q has connected to the application", echo.ServedBy)
+		t.Errorf("the request reached the application from region %q, want \"plant\"", echo.ServedBy)
 	}
-	m.Eventually("the site has decided by the real caller", func() bool {
+	m.Eventually("the site's audit record names the original proxy, not the relay", func() bool {
 		return slices.ContainsFunc(m.Records(&iapmeshv1.QueryRequest{User: ana.Subject, Kind: "decision"}),
 			func(r *iapmeshv1.QueryResponse) bool {
 				d := scenario.Decode(t, r)
 				return d.Region == "plant" && d.Detail["from_node"] == "eu-west-1"
 			})
 	})
-	m.Eventually("doctor has asked the site through the relay", func() bool {
+
+	m.Eventually("doctor has checked the site through the relay", func() bool {
 		return slices.ContainsFunc(diagnose(t, m.Mesh), func(c *iapmeshv1.Check) bool {
 			return slices.Contains(c.Nodes, "plant/plant-1") && c.Object == "connection to node eu-west-1" &&
 				c.Result == iapmeshv1.CheckResult_CHECK_RESULT_OK
@@ -114,8 +117,9 @@ func TestAProxyThatASiteCannotReachUsesARelay(t *testing.T) {
 	})
 	if metrics := relay.Metrics(); !strings.Contains(metrics, `iapmesh_relay_requests_total{result="ok"}`) ||
 		strings.Contains(metrics, "\niapmesh_relay_bytes_total 0\n") {
-		t.Error("the relay has counted nothing")
+		t.Error("the relay's metrics count no requests or no bytes, want both")
 	}
+
 	m.Drift(20 * time.Second)
 	m.plant.AwaitReport()
 	awaitWarnings(t, m.Mesh)
@@ -124,12 +128,13 @@ func TestAProxyThatASiteCannotReachUsesARelay(t *testing.T) {
 	m.RevokeNode(relay.Config().Name)
 	awaitEnd(t, stream, "a stream through a revoked relay")
 	_ = relay.AwaitEnd()
-	m.Eventually("there is a warning, now that no relay is left", func() bool {
+	m.Eventually("the mesh's status warns that the site cannot connect, now that no relay is left", func() bool {
 		return strings.Contains(fmt.Sprint(m.Status().Warnings), "node plant-1 cannot connect to eu-west-1")
 	})
 }
 
-// orders is an application at the site, and a user who sends it POSTs, which nobody may repeat.
+// orders is an application at the site, together with a user who sends it POST requests that must never be
+// delivered twice.
 type orders struct {
 	t                *testing.T
 	app              *httptest.Server
@@ -137,7 +142,7 @@ type orders struct {
 	url              string
 	arrived, release chan struct{}
 	lastID           atomic.Int64
-	received         sync.Map // by the ID of an order
+	received         sync.Map // the orders that have arrived, keyed by ID
 }
 
 func startOrders(t *testing.T) *orders {
@@ -150,7 +155,7 @@ func startOrders(t *testing.T) *orders {
 
 		id := path.Base(r.URL.Path)
 		if _, repeated := o.received.LoadOrStore(id, true); repeated {
-			t.Errorf("the application received order %s twice", id)
+			t.Errorf("the application received order %s twice, want once", id)
 			return
 		}
 
@@ -166,10 +171,10 @@ func startOrders(t *testing.T) *orders {
 	return o
 }
 
-func (o *orders) comeTo(m *nodetest.Mesh, r *nodetest.Region) {
+func (o *orders) connectThrough(m *nodetest.Mesh, r *nodetest.Region) {
 	o.client = clientAt(r.SignIn("ana@example.com"), r.Config().Listen.Proxy)
 	o.url = r.URL(nodetest.EchoHost, "/plant-orders/")
-	m.Eventually("the site serves", func() bool { return o.post("", 1) == nil })
+	m.Eventually("the site accepts an order", func() bool { return o.post("", 1) == nil })
 }
 
 func (o *orders) post(query string, size int) error {
@@ -189,26 +194,29 @@ func (o *orders) post(query string, size int) error {
 	return nil
 }
 
-// survive has requests under way while a node stops, and sends more. Those end when moved returns.
-func (o *orders) survive(stopping func() *nodetest.Region, moved func()) {
+// sendWhileNodeStops keeps slow requests in flight and sends further requests while a node stops. None may
+// fail. The slow requests complete once moved returns.
+func (o *orders) sendWhileNodeStops(stopping func() *nodetest.Region, moved func()) {
 	var users, stop sync.WaitGroup
 	var over atomic.Bool
-	for _, size := range []int{10, 100 << 10} { // over the shared connection, and over one of its own
+
+	for _, size := range []int{10, 100 << 10} { // a small request uses the shared connection, and a large one gets its own
 		users.Go(func() {
 			if err := o.post("?slow", size); err != nil {
-				o.t.Errorf("a request of %d bytes that was under way: %v", size, err)
+				o.t.Errorf("an in-flight request of %d bytes failed while the node stopped: %v", size, err)
 			}
 		})
 		users.Go(func() {
 			for !over.Load() {
 				if err := o.post("", size); err != nil {
-					o.t.Errorf("a request of %d bytes: %v", size, err)
+					o.t.Errorf("a new request of %d bytes failed while the node stopped: %v", size, err)
 					return
 				}
 			}
 		})
 		awaitEnd(o.t, o.arrived, "the way of a slow request")
 	}
+
 	stop.Go(stopping().Stop)
 	moved()
 	close(o.release)
@@ -221,17 +229,17 @@ func TestNoRequestFailsWhenARelayStops(t *testing.T) {
 	t.Parallel()
 	m, o := startRelayed(t, 3), startOrders(t)
 	m.Apply(m.Configuration() + routeInto("plant", "plant-orders", o.app.URL))
-	m.cutsHome()
-	o.comeTo(m.Mesh, m.home)
-	o.survive(m.inUse, func() {
-		m.Eventually("new requests take another relay", func() bool { return slices.ContainsFunc(m.relays, isRelaying) })
+	m.cutHomeFromSite()
+	o.connectThrough(m.Mesh, m.home)
+	o.sendWhileNodeStops(m.takeActiveRelay, func() {
+		m.Eventually("new requests use another relay", func() bool { return slices.ContainsFunc(m.relays, isRelaying) })
 	})
 
-	second := m.inUse()
-	m.Cut(second.Name) // as in a crash
-	m.Eventually("its connections have ended", func() bool { return !isRelaying(second) })
+	second := m.takeActiveRelay()
+	m.Cut(second.Name) // simulates a crash
+	m.Eventually("the connections of the crashed relay have closed", func() bool { return !isRelaying(second) })
 	if err := o.post("", 10); err != nil {
-		t.Errorf("the first request after a crash: %v", err)
+		t.Errorf("the first request after the relay crashed failed: %v", err)
 	}
 	m.Heal(second.Name)
 }
@@ -244,17 +252,19 @@ func TestNoRelayedRequestFailsWhenTheEntranceStops(t *testing.T) {
 	far.AdvertiseUnusedAddress()
 	far.Configure(func(c *node.Config) { c.Listen.Mesh = "127.0.0.1:0" })
 	far.Start()
+
 	second := m.AddNode("second", "proxy")
-	way := startWayOut(t, first, second)
+	egressProxy := startEgressProxy(t, first, second)
 	m.Apply(strings.Replace(m.Configuration(), "name: mesh\n", "name: mesh\nentrance: sites.test\n", 1) +
 		routeInto("plant", "plant-orders", o.app.URL))
-	m.AddNodeWith("plant", nodetest.NodeOptions{DialOut: true, Entrance: "sites.test", HTTPSProxy: way})
-	o.comeTo(m, far)
+	m.AddNodeWith("plant", nodetest.NodeOptions{DialOut: true, Entrance: "sites.test", HTTPSProxy: egressProxy})
+
+	o.connectThrough(m, far)
 	if !slices.ContainsFunc([]*nodetest.Region{m.In("eu-west"), first, second}, isRelaying) {
-		t.Fatal("no proxy relays")
+		t.Fatal("no proxy has a relayed connection, want the far proxy to use a relay")
 	}
-	o.survive(func() *nodetest.Region { return first }, func() {
-		m.Eventually("the site has come to the second proxy", func() bool {
+	o.sendWhileNodeStops(func() *nodetest.Region { return first }, func() {
+		m.Eventually("the site has connected to the second proxy", func() bool {
 			return strings.Contains(second.Metrics(), `iapmesh_entrance_connections{caller="site"}`)
 		})
 	})

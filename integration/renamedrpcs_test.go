@@ -22,8 +22,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Package compat checks that the messages of a renamed RPC are the same on the wire.
-func TestAViewerOfRelease01CallsARealMesh(t *testing.T) {
+// A client of release 0.1 calls RPCs by their old names. Package compat checks that the messages of a
+// renamed RPC are the same on the wire.
+func TestViewerCanCallRPCsByNamesOfRelease01(t *testing.T) {
 	t.Parallel()
 
 	mesh := nodetest.Start(t, "eu-west")
@@ -33,6 +34,7 @@ func TestAViewerOfRelease01CallsARealMesh(t *testing.T) {
 	must.Do(t, err)
 	private, err := x509.MarshalPKCS8PrivateKey(key)
 	must.Do(t, err)
+
 	var issued *iapmeshv1.IssueAdminResponse
 	must.Do(t, mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) (err error) {
 		issued, err = iapmeshv1.NewAdminServiceClient(conn).IssueAdmin(ctx,
@@ -40,6 +42,7 @@ func TestAViewerOfRelease01CallsARealMesh(t *testing.T) {
 		return err
 	}))
 	mesh.AwaitRollout(issued.Rollout)
+
 	viewer := *mesh.Profile()
 	viewer.Certificate = string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: issued.Certificate}))
 	viewer.Key = string(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: private}))
@@ -57,14 +60,14 @@ func TestAViewerOfRelease01CallsARealMesh(t *testing.T) {
 
 	groups := &iapmeshv1.ListRecipientGroupsResponse{}
 	if err := call("CustodyService/ListAudiences", groups); err != nil || len(groups.RecipientGroups) == 0 {
-		t.Errorf("ListAudiences: %v, %v", groups, err)
+		t.Errorf("ListAudiences (old name) = %v, %v; want the recipient groups", groups, err)
 	}
 	if err := call("ControlService/TransferLead", &emptypb.Empty{}); !fault.Is(err, fault.Denied) ||
 		!strings.Contains(err.Error(), "operator") {
-		t.Errorf("TransferLead: %v, want that it needs an operator", err)
+		t.Errorf("TransferLead (old name) by a viewer: got error %v, want Denied because it needs an operator", err)
 	}
 	if err := call("AdminService/WhoAmI", &emptypb.Empty{}); !strings.Contains(fmt.Sprint(err), "ListAdmins") {
-		t.Errorf("WhoAmI: %v, want its successor", err)
+		t.Errorf("WhoAmI (removed): got error %v, want one that names ListAdmins", err)
 	}
 
 	var listed []*reflectionv1.ServiceResponse
@@ -73,7 +76,7 @@ func TestAViewerOfRelease01CallsARealMesh(t *testing.T) {
 		if err != nil {
 			return err
 		}
-		_ = stream.Send(&reflectionv1.ServerReflectionRequest{ // Recv has the error
+		_ = stream.Send(&reflectionv1.ServerReflectionRequest{ // Recv returns any error from Send
 			MessageRequest: &reflectionv1.ServerReflectionRequest_ListServices{}})
 		resp, err := stream.Recv()
 		listed = resp.GetListServicesResponse().GetService()
@@ -81,6 +84,6 @@ func TestAViewerOfRelease01CallsARealMesh(t *testing.T) {
 	}))
 	if len(listed) == 0 || slices.ContainsFunc(listed,
 		func(s *reflectionv1.ServiceResponse) bool { return strings.Contains(s.Name, "CustodyService") }) {
-		t.Errorf("reflection lists %v", listed)
+		t.Errorf("services listed by reflection = %v, want some, and not the old CustodyService", listed)
 	}
 }

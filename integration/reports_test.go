@@ -13,9 +13,9 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-// The identity provider says that a user has signed out, or is disabled: it tells one region, and the user's
-// sessions and streams end in all of them.
-func TestAProviderEndsSessionsInEveryRegion(t *testing.T) {
+// When the identity provider tells one region that a user has signed out or is disabled, the user's
+// sessions and streams end in all regions.
+func TestProviderLogoutEndsSessionsInEveryRegion(t *testing.T) {
 	t.Parallel()
 	// With one control node, a busy machine causes no elections. Reports get 503 during an election, and a new
 	// leader does not recognize a repeated token.
@@ -23,7 +23,8 @@ func TestAProviderEndsSessionsInEveryRegion(t *testing.T) {
 	eu, us, ap := mesh.In("eu-west"), mesh.AddNode("us-east", "proxy"), mesh.AddNode("ap-south", "proxy")
 	first, bob := eu.SignIn("ana@example.com"), us.SignIn("bob@example.com")
 	second := ap.SignIn("ana@example.com")
-	mesh.Eventually("the leader knows who is signed in", func() bool { return len(mesh.SignedIn()) == 3 })
+	mesh.Eventually("the leader lists all three sign-ins", func() bool { return len(mesh.SignedIn()) == 3 })
+
 	for _, r := range mesh.Regions() {
 		r.EventuallyServes(bob)
 		r.EventuallyServes(second)
@@ -34,6 +35,7 @@ func TestAProviderEndsSessionsInEveryRegion(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	claim := func(name string, value any) func(map[string]any) {
 		return func(claims map[string]any) { claims[name] = value }
 	}
@@ -44,6 +46,7 @@ func TestAProviderEndsSessionsInEveryRegion(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for name, token := range map[string]string{
 		"no token":            "",
 		"no JWT":              "x",
@@ -63,38 +66,40 @@ func TestAProviderEndsSessionsInEveryRegion(t *testing.T) {
 		"of nobody":           mesh.LogoutToken("", "", nil),
 	} {
 		if status, body := eu.ReportLogout(token); status != http.StatusBadRequest {
-			t.Errorf("%s: %d %s", name, status, body)
+			t.Errorf("logout token (%s): got status %d with body %q, want 400", name, status, body)
 		}
 	}
 	eu.Serves(first, http.StatusOK)
 
-	// One session of the provider: that of the second browser.
+	// Log out one of the provider's sessions: the second browser's.
 	if status, body := eu.ReportLogout(mesh.LogoutToken(first.Subject, mesh.ProviderSessions("ana@example.com")[0],
 		nil)); status != http.StatusOK {
-		t.Fatalf("%d %s", status, body)
+		t.Fatalf("logout of one session: got status %d with body %q, want 200", status, body)
 	}
+
 	began := time.Now()
 	<-stream
 	for _, r := range mesh.Regions() {
 		r.EventuallyRefuses(second)
 	}
-	t.Logf("in every region after %s", time.Since(began))
+	t.Logf("the session ended in every region after %s", time.Since(began))
 	us.Serves(first, http.StatusOK)
 
-	// All of the user's.
-	valid = mesh.LogoutToken(first.Subject, "", nil) // a token expires after two minutes
+	// Log out all of the user's sessions.
+	valid = mesh.LogoutToken(first.Subject, "", nil) // get a new token, because a logout token expires after two minutes
 	if status, body := us.ReportLogout(valid); status != http.StatusOK {
-		t.Fatalf("%d %s", status, body)
+		t.Fatalf("logout of all sessions: got status %d with body %q, want 200", status, body)
 	}
 	for _, r := range mesh.Regions() {
 		r.EventuallyRefuses(first)
 		r.Serves(bob, http.StatusOK)
 	}
+
 	again := eu.SignIn("ana@example.com")
-	mesh.Eventually("the leader knows this sign-in",
+	mesh.Eventually("the leader lists Ana's new sign-in",
 		func() bool { return slices.Contains(mesh.SignedIn(), "ana@example.com") })
 	if status, body := us.ReportLogout(valid); status != http.StatusOK {
-		t.Errorf("again: %d %s", status, body)
+		t.Errorf("replay of the logout token: got status %d with body %q, want 200", status, body)
 	}
 	eu.Serves(again, http.StatusOK)
 
@@ -102,12 +107,12 @@ func TestAProviderEndsSessionsInEveryRegion(t *testing.T) {
 	status, created := us.SCIM(http.MethodPost, "Users", `{"userName": "Ana@example.com", "active": true}`)
 	var user struct{ ID string }
 	if err := json.Unmarshal([]byte(created), &user); err != nil || status != http.StatusCreated {
-		t.Fatalf("%d %s: %v", status, created, err)
+		t.Fatalf("create the SCIM user: got status %d with body %q (decode error: %v), want 201", status, created, err)
 	}
 	eu.Serves(again, http.StatusOK)
 	if status, body := ap.SCIM(http.MethodPatch, "Users/"+user.ID,
 		`{"Operations": [{"op": "Replace", "path": "active", "value": "False"}]}`); status != http.StatusOK {
-		t.Errorf("%d %s", status, body)
+		t.Errorf("deactivate the SCIM user: got status %d with body %q, want 200", status, body)
 	}
 	for _, r := range mesh.Regions() {
 		r.EventuallyRefuses(again)
@@ -116,11 +121,12 @@ func TestAProviderEndsSessionsInEveryRegion(t *testing.T) {
 
 	mesh.Cut("eu-west")
 	if status, body := ap.ReportLogout(mesh.LogoutToken(again.Subject, "", nil)); status != http.StatusServiceUnavailable {
-		t.Errorf("without a leader: %d %s", status, body)
+		t.Errorf("logout without a leader: got status %d with body %q, want 503", status, body)
 	}
 }
 
-// The same by shared signals, which the provider sends or the leader fetches, and by a frame in the browser.
+// Sessions also end through the Shared Signals Framework, whether the provider pushes an event or the
+// leader polls for it, and through front-channel logout in a browser frame.
 func TestSharedSignalsEndSessions(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
@@ -129,11 +135,12 @@ func TestSharedSignalsEndSessions(t *testing.T) {
 	const revoked, disabled, changed = "caep/event-type/session-revoked", "risc/event-type/account-disabled",
 		"caep/event-type/credential-change"
 	ana, bob := eu.SignIn("ana@example.com"), us.SignIn("bob@example.com")
-	mesh.Eventually("the leader knows who is signed in", func() bool { return len(mesh.SignedIn()) == 2 })
+	mesh.Eventually("the leader lists both sign-ins", func() bool { return len(mesh.SignedIn()) == 2 })
 	_, sub, _ := strings.Cut(ana.Subject, "/")
 	byAddress := map[string]any{"format": "email", "email": "ana@example.com"}
 	issuer := mesh.ProviderIssuer()
 	bySubject := map[string]any{"format": "iss_sub", "iss": issuer, "sub": sub}
+
 	claim := func(name string, value any) func(map[string]any) {
 		return func(claims map[string]any) { claims[name] = value }
 	}
@@ -159,7 +166,7 @@ func TestSharedSignalsEndSessions(t *testing.T) {
 			"https://schemas.openid.net/secevent/" + changed: map[string]any{"change_type": "create"}})), 202, ""},
 	} {
 		if status, body := eu.SendSignal(tc.bearer, tc.token); status != tc.status || !strings.Contains(body, tc.answer) {
-			t.Errorf("%s: %d %s", name, status, body)
+			t.Errorf("signal (%s): got status %d with body %q, want %v with %q", name, status, body, tc.status, tc.answer)
 		}
 	}
 	eu.Serves(ana, http.StatusOK)
@@ -167,7 +174,7 @@ func TestSharedSignalsEndSessions(t *testing.T) {
 	for name, end := range map[string]func(){
 		"sent, by address": func() {
 			if status, body := us.SendSignal(nodetest.SignalToken, mesh.Signal(disabled, byAddress, nil)); status != 202 {
-				t.Errorf("%d %s", status, body)
+				t.Errorf("push an account-disabled signal: got status %d with body %q, want 202", status, body)
 			}
 		},
 		"fetched, by subject, with a device": func() {
@@ -178,18 +185,19 @@ func TestSharedSignalsEndSessions(t *testing.T) {
 			query := url.Values{"iss": {issuer}, "sid": {mesh.ProviderSessions("ana@example.com")[0]}}
 			resp := bob.Get(eu, nodetest.SignInHost, "/.iapmesh/providers/dev/frontchannel_logout?"+query.Encode())
 			if resp.StatusCode != http.StatusOK || resp.Header.Get("X-Frame-Options") != "" {
-				t.Errorf("%s: %v", resp.Status, resp.Header)
+				t.Errorf("front-channel logout: got %s with the headers %v, want 200 without X-Frame-Options",
+					resp.Status, resp.Header)
 			}
 		},
 	} {
-		before := len(mesh.SignedIn()) // an earlier sign-in of hers may still hold
+		before := len(mesh.SignedIn()) // an earlier sign-in of Ana's may still be valid
 		ana := eu.SignIn("ana@example.com")
-		mesh.Eventually("the leader knows this sign-in", func() bool { return len(mesh.SignedIn()) > before })
+		mesh.Eventually("the leader lists Ana's new sign-in", func() bool { return len(mesh.SignedIn()) > before })
 		end()
 		for _, r := range mesh.Regions() {
 			r.EventuallyRefuses(ana)
 			r.Serves(bob, http.StatusOK)
 		}
-		t.Log(name)
+		t.Logf("the case %q ended the session in every region", name)
 	}
 }

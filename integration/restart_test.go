@@ -19,18 +19,20 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-// Users notice nothing of an upgrade, one node at a time.
+// No request may fail while the nodes restart one at a time, as they do in a rolling upgrade.
 func TestUsersAreServedWhileNodesRestart(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	mesh.AddNode("edge", "proxy")
 	ana := mesh.In("eu-west").SignIn("ana@example.com")
+
 	for _, r := range mesh.Regions() {
 		r.Stop()
 		r.Configure(func(c *node.Config) { c.StopDelay = node.Duration(time.Second) })
 		r.Start()
 		r.AwaitReady()
 	}
+
 	dial := func(ctx context.Context) (c net.Conn, err error) { // as if DNS had both addresses
 		for _, r := range mesh.Regions() {
 			if c, err = new(net.Dialer).DialContext(ctx, "tcp", r.Config().Listen.Proxy); err == nil {
@@ -39,6 +41,7 @@ func TestUsersAreServedWhileNodesRestart(t *testing.T) {
 		}
 		return nil, err
 	}
+
 	var served atomic.Int64
 	var over, failed atomic.Bool
 	var pages sync.WaitGroup
@@ -49,18 +52,20 @@ func TestUsersAreServedWhileNodesRestart(t *testing.T) {
 				res, err := client.Get(mesh.In("eu-west").URL(nodetest.EchoHost, "/whoami"))
 				if err != nil {
 					failed.Store(true)
-					t.Error(err)
+					t.Errorf("a request failed during the restarts: %v", err)
 					return
 				}
 				if text, err := io.ReadAll(res.Body); err != nil || res.StatusCode != http.StatusOK {
 					failed.Store(true)
-					t.Errorf("%s %.200s: %v", res.Status, text, err)
+					t.Errorf("request during the restarts: got %s with body %.200q (read error: %v), want 200",
+						res.Status, text, err)
 				}
 				res.Body.Close()
 				served.Add(1)
 			}
 		})
 	}
+
 	for _, r := range mesh.Regions() {
 		enough := served.Load() + 20
 		mesh.Eventually("pages are served", func() bool { return served.Load() > enough || failed.Load() })
@@ -70,22 +75,23 @@ func TestUsersAreServedWhileNodesRestart(t *testing.T) {
 			defer close(stopped)
 			r.Stop()
 		}()
-		mesh.Eventually("load balancers can notice", func() bool {
+		mesh.Eventually("/readyz reports that the node is stopping", func() bool {
 			status, why := r.Health()
 			return status == http.StatusServiceUnavailable && strings.Contains(why, "this node is stopping")
 		})
 		if got, err := readiness.Recv(); got.GetStatus() != healthv1.HealthCheckResponse_NOT_SERVING {
-			t.Errorf("gRPC readiness of %s while it drains: %v, %v", r.Name, got, err)
+			t.Errorf("gRPC readiness of %s while it drains = %v, %v; want NOT_SERVING", r.Name, got, err)
 		}
 		<-stopped
 		r.Start()
 		r.AwaitReady()
 	}
+
 	over.Store(true)
 	pages.Wait()
 }
 
-func TestAStoppingNodeStillRedirectsToHTTPS(t *testing.T) {
+func TestStoppingNodeStillRedirectsToHTTPS(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	eu := mesh.In("eu-west")
@@ -93,6 +99,7 @@ func TestAStoppingNodeStillRedirectsToHTTPS(t *testing.T) {
 	eu.Configure(func(c *node.Config) { c.Listen.HTTP = nodetest.Addresses(t)() })
 	eu.Start()
 	eu.AwaitReady()
+
 	address := eu.Config().Listen.HTTP
 	c, err := new(net.Dialer).DialContext(t.Context(), "tcp", address)
 	if err != nil {
@@ -103,16 +110,17 @@ func TestAStoppingNodeStillRedirectsToHTTPS(t *testing.T) {
 	var stopping sync.WaitGroup
 	defer stopping.Wait()
 	stopping.Go(eu.Stop)
-	mesh.Eventually("the node refuses connections", func() bool {
+	mesh.Eventually("the stopping node refuses new connections", func() bool {
 		other, err := new(net.Dialer).DialContext(t.Context(), "tcp", address)
 		if err == nil {
 			other.Close()
 		}
 		return err != nil
 	})
-	_, _ = io.WriteString(c, "GET / HTTP/1.1\r\nHost: echo.example.com\r\n\r\n") // the answer shows it
+
+	_, _ = io.WriteString(c, "GET / HTTP/1.1\r\nHost: echo.example.com\r\n\r\n") // a failed write shows in the response check
 	if text, err := io.ReadAll(c); !strings.HasPrefix(string(text), "HTTP/1.1 308") {
-		t.Errorf("a client that has connected before gets %q, %v", text, err)
+		t.Errorf("a client that connected before the stop got %q (error: %v), want a 308 redirect", text, err)
 	}
 }
 

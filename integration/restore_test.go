@@ -13,8 +13,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// wholeMesh is one with two proxies beside its control nodes, each under a key of its own.
-func wholeMesh(t *testing.T) (mesh *nodetest.Mesh, trustedKey, thiefKey string) {
+// startMeshWithTwoProxies starts three control nodes and the proxies "loyal" and "thief", each of which
+// joins with its own key.
+func startMeshWithTwoProxies(t *testing.T) (mesh *nodetest.Mesh, trustedKey, thiefKey string) {
 	t.Helper()
 	mesh = nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	trustedKey = mesh.UseKey("loyal", iapmeshv1.Role_ROLE_PROXY)
@@ -24,21 +25,22 @@ func wholeMesh(t *testing.T) (mesh *nodetest.Mesh, trustedKey, thiefKey string) 
 	return mesh, trustedKey, thiefKey
 }
 
-// blocks demands that a user who is blocked signs in at a region no more: it says so as soon as it can tell.
-func blocks(t *testing.T, mesh *nodetest.Mesh, region *nodetest.Region, user string) {
+// requireSignInBlocked waits until a region refuses a user's sign-in as blocked. It fails the test if any
+// attempt succeeds.
+func requireSignInBlocked(t *testing.T, mesh *nodetest.Mesh, region *nodetest.Region, user string) {
 	t.Helper()
 	mesh.Eventually(region.Name+" blocks "+user, func() bool {
 		resp := region.TrySignIn(user)
 		if resp.StatusCode == http.StatusOK {
-			t.Fatalf("%s: %s, who is blocked, signs in", region.Name, user)
+			t.Fatalf("%s: the blocked user %s signed in, want the sign-in refused", region.Name, user)
 		}
 		return resp.Header.Get("X-Iapmesh-Response") == "blocked"
 	})
 }
 
-// closed demands that nobody gets in anywhere: no session counts, and signing in says that an operator is
-// awaited.
-func closed(t *testing.T, mesh *nodetest.Mesh, regions []string, sessions ...*nodetest.Session) {
+// requireClosedByRestore waits until each region reports that the mesh was restored and awaits an
+// operator's confirmation, and checks that it refuses every session with 503.
+func requireClosedByRestore(t *testing.T, mesh *nodetest.Mesh, regions []string, sessions ...*nodetest.Session) {
 	t.Helper()
 	for _, name := range regions {
 		region := mesh.In(name)
@@ -54,9 +56,9 @@ func closed(t *testing.T, mesh *nodetest.Mesh, regions []string, sessions ...*no
 	}
 }
 
-func TestARestoreNeverUnrevokes(t *testing.T) {
+func TestRestoreKeepsRevocationsMadeAfterSnapshot(t *testing.T) {
 	t.Parallel()
-	mesh, trustedKey, thiefKey := wholeMesh(t)
+	mesh, trustedKey, thiefKey := startMeshWithTwoProxies(t)
 	control := []string{"eu-west", "us-east", "ap-south"}
 	ana, bob := mesh.In("eu-west").SignIn("ana@example.com"), mesh.In("us-east").SignIn("bob@example.com")
 	stream := mesh.In("ap-south").Stream(ana)
@@ -65,8 +67,9 @@ func TestARestoreNeverUnrevokes(t *testing.T) {
 	mesh.Apply(strings.ReplaceAll(mesh.Configuration(), "hosts: [billing.localhost]",
 		"hosts: [elsewhere.localhost]"))
 	if resp := ana.Get(mesh.In("eu-west"), nodetest.FinanceHost, "/"); resp.StatusCode != http.StatusNotFound {
-		t.Fatalf("billing after it was moved: %s", resp.Status)
+		t.Fatalf("status of the billing host after its route was moved = %s, want 404", resp.Status)
 	}
+
 	mesh.RevokeKey(thiefKey, iapmeshv1.Cascade_CASCADE_KEEP)
 	mesh.Block(bob.Subject)
 	mesh.RevokeNode("thief-1")
@@ -75,8 +78,10 @@ func TestARestoreNeverUnrevokes(t *testing.T) {
 	status := mesh.Restore(saved, mesh.AuditLog(time.Now().Add(-time.Hour))...)
 	if status.Restoration.Phase != iapmeshv1.RestorationPhase_RESTORATION_PHASE_AWAITING_CONFIRMATION ||
 		status.Revision.Epoch != 2 {
-		t.Fatalf("phase %s in epoch %d", status.Restoration.Phase, status.Revision.Epoch)
+		t.Fatalf("after the restore: phase %s in epoch %d, want awaiting confirmation in epoch 2",
+			status.Restoration.Phase, status.Revision.Epoch)
 	}
+
 	var keys, nodes []string
 	for _, k := range status.Keys {
 		keys = append(keys, k.Name)
@@ -86,53 +91,60 @@ func TestARestoreNeverUnrevokes(t *testing.T) {
 	}
 	if got := strings.Join(keys, " "); strings.Contains(got, "thief") || strings.Contains(got, "later") ||
 		!strings.Contains(got, "loyal") || !strings.Contains(got, "bootstrap") {
-		t.Errorf("keys to be confirmed: %s", got)
+		t.Errorf("keys awaiting confirmation = %s, want loyal and bootstrap, and neither thief nor later", got)
 	}
 	if got := strings.Join(nodes, " "); got != "loyal-1" {
-		t.Errorf("nodes to be confirmed: %s", got)
+		t.Errorf("nodes awaiting confirmation = %s, want only loyal-1", got)
 	}
+
 	refused := ""
 	for _, d := range status.Refused {
 		refused += d.Kind + " " + d.Value + "\n"
 	}
 	for _, want := range []string{"key " + thiefKey, "user " + bob.Subject, "node "} {
 		if !strings.Contains(refused, want) {
-			t.Errorf("what stays refused does not name %s:\n%s", want, refused)
+			t.Errorf("the denials that survive the restore do not include %q:\n%s", want, refused)
 		}
 	}
 
-	// Before the confirmation nobody gets in: neither those who were refused nor anybody else.
+	// Until the restore is confirmed, the mesh refuses everyone, revoked or not.
 	select {
 	case <-stream:
 	case <-time.After(nodetest.Patience):
-		t.Error("an open stream of before goes on")
+		t.Error("a stream from before the restore stays open, want it closed")
 	}
-	closed(t, mesh, control, ana, bob)
-	mesh.Eventually("loyal-1, which is quarantined, serves nobody", func() bool {
+
+	requireClosedByRestore(t, mesh, control, ana, bob)
+	mesh.Eventually("the quarantined proxy loyal-1 refuses all requests", func() bool {
 		return ana.Poll(mesh.In("loyal"), nodetest.EchoHost, "/whoami") >= 400 &&
 			mesh.In("loyal").Visit(nodetest.EchoHost, "/whoami").StatusCode >= 400
 	})
+
 	if err := mesh.TryJoin("late-1", "thief"); err == nil {
-		t.Error("a node joins by a revoked key")
+		t.Error("a node joined with a revoked key, want the join refused")
 	}
 	if err := mesh.TryJoin("late-2", "loyal"); !fault.Is(err, fault.Unavailable) ||
 		!strings.Contains(err.Error(), "an administrator must check it") {
-		t.Errorf("a node joins before the confirmation: %v", err)
+		t.Errorf("join before the confirmation: got error %v, want Unavailable with \"an administrator must check it\"",
+			err)
 	}
 	mesh.ForgeKey("forged")
 	if err := mesh.TryJoin("late-0", "forged"); !fault.Is(err, fault.Unauthenticated) ||
 		strings.Contains(err.Error(), "operator") {
-		t.Errorf("whoever proves no key hears: %v", err)
+		t.Errorf("join with a forged key: got error %v, want Unauthenticated without a mention of the operator", err)
 	}
+
 	if got := mesh.Node("loyal-1").Node.State; got != iapmeshv1.NodeState_NODE_STATE_QUARANTINED {
-		t.Errorf("loyal-1 is %s before the confirmation", got)
+		t.Errorf("state of loyal-1 before the confirmation = %s, want quarantined", got)
 	}
-	other := mesh.Save("other.snapshot") // also a closed mesh can be saved
+
+	other := mesh.Save("other.snapshot") // a snapshot can be saved even while the restore awaits confirmation
 	if _, err := mesh.TryRestore(other); !fault.Is(err, fault.Conflict) {
-		t.Errorf("another snapshot meanwhile: %v, want Conflict", err)
+		t.Errorf("restore another snapshot before the confirmation: got error %v, want Conflict", err)
 	}
 	if again := mesh.Restore(saved); again.Restoration.Phase != iapmeshv1.RestorationPhase_RESTORATION_PHASE_AWAITING_CONFIRMATION || again.Revision.Epoch != 2 {
-		t.Errorf("the same snapshot again: %s in epoch %d", again.Restoration.Phase, again.Revision.Epoch)
+		t.Errorf("restoring the same snapshot again: phase %s in epoch %d, want still awaiting confirmation in epoch 2",
+			again.Restoration.Phase, again.Revision.Epoch)
 	}
 
 	mesh.Confirm()
@@ -144,36 +156,41 @@ func TestARestoreNeverUnrevokes(t *testing.T) {
 		})
 		region.EventuallyRefuses(ana)
 		region.EventuallyRefuses(bob)
-		blocks(t, mesh, region, "bob@example.com")
+		requireSignInBlocked(t, mesh, region, "bob@example.com")
 	}
+
 	if resp := ana.Get(mesh.In("eu-west"), nodetest.FinanceHost,
 		"/"); resp.StatusCode != http.StatusUnauthorized {
-		t.Errorf("billing after the restore: %s, want 401: its route is back", resp.Status)
+		t.Errorf("status of the billing host after the restore = %s, want 401 because its route is back", resp.Status)
 	}
-	mesh.Eventually("loyal-1 is back", func() bool {
+	mesh.Eventually("loyal-1 is live and active again", func() bool {
 		n := mesh.Node("loyal-1")
 		return n.Live && n.Node.State == iapmeshv1.NodeState_NODE_STATE_ACTIVE
 	})
 	if got := mesh.Node("thief-1"); got.Node.State != iapmeshv1.NodeState_NODE_STATE_REVOKED {
-		t.Errorf("thief-1 is %s", got.Node.State)
+		t.Errorf("state of thief-1 after the restore = %s, want revoked", got.Node.State)
 	}
+
 	if err := mesh.TryJoin("late-3", "thief"); err == nil || fault.Is(err, fault.Unavailable) {
-		t.Errorf("a node joins by a revoked key after the confirmation: %v", err)
+		t.Errorf("join with a revoked key after the confirmation: got error %v, want a permanent refusal", err)
 	}
 	if err := mesh.TryJoin("late-4", "later"); err == nil || fault.Is(err, fault.Unavailable) {
-		t.Errorf("a node joins by key %s, which the snapshot does not know: %v", laterKey, err)
+		t.Errorf("join with the key %s, which is newer than the snapshot: got error %v, want a permanent refusal",
+			laterKey, err)
 	}
 	if err := mesh.TryJoin("late-5", "loyal"); err != nil {
-		t.Errorf("a node does not join by key %s, which was confirmed: %v", trustedKey, err)
+		t.Errorf("join with the confirmed key %s: got error %v, want success", trustedKey, err)
 	}
-	// A second restore of the same file is a restoration of its own, and as strict.
+
+	// Restoring the same file after the confirmation starts a new restore, which also keeps all revocations.
 	if again := mesh.Restore(saved, keyring.Denial{Kind: keyring.DenyKey, Value: trustedKey,
 		Source: keyring.FromAuditLog}); again.Revision.Epoch != 3 || len(again.Keys) == 0 {
-		t.Errorf("a second restoration: epoch %d, keys %v", again.Revision.Epoch, again.Keys)
+		t.Errorf("second restore: epoch %d with the keys %v awaiting confirmation, want epoch 3 and some keys",
+			again.Revision.Epoch, again.Keys)
 	}
 	for _, k := range mesh.Pending().Keys {
 		if k.Id == thiefKey || k.Id == trustedKey {
-			t.Errorf("key %s (%s) is to be confirmed", k.Id, k.Name)
+			t.Errorf("the revoked key %s (%s) awaits confirmation after the second restore, want it left out", k.Id, k.Name)
 		}
 	}
 }
@@ -188,8 +205,9 @@ func otherThan(mesh *nodetest.Mesh, r *nodetest.Region) *nodetest.Region {
 	return all[1]
 }
 
-// Whoever restores sees nothing of it when the leader dies in the middle: the next one goes on.
-func TestARestoreOutlivesItsLeader(t *testing.T) {
+// If the leader dies in the middle of a restore, the next leader continues it, and the administrator's call
+// succeeds.
+func TestRestoreSurvivesLeaderFailure(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	owner := dialOwner(t, mesh)
@@ -199,9 +217,11 @@ func TestARestoreOutlivesItsLeader(t *testing.T) {
 			Grants: []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY}})
 		mustCommit(t, err)
 	}
+
 	thief := mesh.UseKey("thief", iapmeshv1.Role_ROLE_PROXY)
 	saved := mesh.Save("mesh.snapshot")
 	mesh.RevokeKey(thief, iapmeshv1.Cascade_CASCADE_KEEP)
+
 	leader := mesh.Leader()
 	follower := otherThan(mesh, leader)
 	type result struct {
@@ -213,23 +233,27 @@ func TestARestoreOutlivesItsLeader(t *testing.T) {
 		status, err := mesh.TryRestore(saved)
 		done <- result{status, err}
 	}()
-	mesh.Eventually("the mesh is closed",
+
+	mesh.Eventually("the follower reports that the mesh was restored",
 		func() bool { return follower.Answer(nodetest.EchoHost, "/whoami") == "restored" })
 	leader.Stop()
+
 	var got result
 	select {
 	case got = <-done:
 	case <-time.After(2 * nodetest.Patience):
-		t.Fatal("the restore does not end")
+		t.Fatal("timed out waiting for the restore to return after the leader stopped")
 	}
 	if got.err != nil {
 		t.Fatal(got.err)
 	}
 	if s := got.status; s.Restoration.Phase != iapmeshv1.RestorationPhase_RESTORATION_PHASE_AWAITING_CONFIRMATION || s.Revision.Epoch != 2 || len(s.Keys) != 301 {
-		t.Errorf("%s in epoch %d, %d keys to be confirmed", s.Restoration.Phase, s.Revision.Epoch, len(s.Keys))
+		t.Errorf("after the restore: phase %s in epoch %d with %d keys; want awaiting confirmation in epoch 2 with 301 keys",
+			s.Restoration.Phase, s.Revision.Epoch, len(s.Keys))
 	}
-	leader.Start() // it finds the mesh closed
-	closed(t, mesh, []string{leader.Name, follower.Name})
+
+	leader.Start() // the former leader must also refuse users until the confirmation
+	requireClosedByRestore(t, mesh, []string{leader.Name, follower.Name})
 	mesh.Confirm()
 	mesh.Eventually("every key is active but the revoked one", func() bool {
 		keys := mesh.Keys("")
@@ -239,7 +263,7 @@ func TestARestoreOutlivesItsLeader(t *testing.T) {
 				want = iapmeshv1.KeyState_KEY_STATE_REVOKED
 			}
 			if k.State != want {
-				return false // by the view of a leader that is new
+				return false // a new leader's view may still be behind
 			}
 		}
 		return len(keys) == 302

@@ -17,43 +17,48 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// A key that would expire in seconds is rotated into a file, again and again, and a new node joins by what
-// the file holds.
-func TestAKeyRotatesByItself(t *testing.T) {
+// A key that would expire within seconds is rotated into a file repeatedly, and a new node joins with the
+// key in that file.
+func TestScheduledKeyRotatesIntoFile(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	rotator := mesh.In("us-east")
 	file := filepath.Join(t.TempDir(), "edge.key")
 	rotator.RotateIntoFile("edge", file)
-	// A quarter of which is left when it is rotated.
+	// The key is rotated when a quarter of its eight-second lifetime is left.
 	first := mesh.IssueScheduled("edge", mesh.NewSecret().PublicKey(), 8*time.Second, rotator)
+
 	var inFile keyring.ProvisioningSecret
-	mesh.Eventually("two rotations", func() bool {
+	mesh.Eventually("the key has been rotated twice", func() bool {
 		data, err := os.ReadFile(file)
 		if err != nil {
 			return false
 		}
 		if inFile, err = keyring.ParseSecret(string(data)); err != nil {
-			t.Errorf("the file was seen half written: %v", err)
+			t.Errorf("the key file cannot be parsed, so it was not written atomically: %v", err)
 		}
 		return len(mesh.Keys("edge")) >= 3
 	})
+
 	for _, k := range mesh.Keys("edge") {
 		if k.Id == first.Id && (k.Successor == "" || k.State == iapmeshv1.KeyState_KEY_STATE_ACTIVE) {
-			t.Errorf("the first key is %v, successor %q", k.State, k.Successor)
+			t.Errorf("the first key is %v with the successor %q, want it no longer active and with a successor",
+				k.State, k.Successor)
 		}
 		if k.Id != first.Id && (k.ProposedBy == "" || k.Rotator != first.Rotator) {
-			t.Errorf("key %s was made by %q, its rotator is %q", k.Id, k.ProposedBy, k.Rotator)
+			t.Errorf("key %s was proposed by %q and has the rotator %q, want a proposer and the first key's rotator",
+				k.Id, k.ProposedBy, k.Rotator)
 		}
 	}
-	mesh.Eventually("both phases of a rotation in the audit log", func() bool {
+
+	mesh.Eventually("the audit log has both phases of a rotation", func() bool {
 		seen := map[string]bool{}
 		for _, r := range mesh.Records(&iapmeshv1.QueryRequest{Kind: "rotation"}) {
 			for _, action := range []string{"key.propose", "key.rotate"} {
 				seen[action] = seen[action] || strings.Contains(r.String(), action)
 			}
 			if secret := inFile.String(); strings.Contains(r.String(), secret[len("iapk_")+17:]) {
-				t.Error("the audit log holds a secret")
+				t.Error("an audit record contains the key's secret")
 			}
 		}
 		return seen["key.propose"] && seen["key.rotate"]
@@ -101,20 +106,22 @@ func dialOwner(t *testing.T, mesh *nodetest.Mesh) *profile.Client {
 func mustCommit(t *testing.T, err error) {
 	t.Helper()
 	if fault.Is(err, fault.Conflict) {
-		t.Log(err)
+		t.Logf("ignoring a conflict, which a retried call can cause: %v", err)
 	} else if err != nil {
 		t.Fatal(err)
 	}
 }
 
-// A node that is no rotator is refused over the wire, whatever it is otherwise; a joiner with a key that is
-// only proposed is told to come again, and joins once the rotation is complete.
-func TestOnlyTheRotatorMakesSuccessors(t *testing.T) {
+// Only a key's rotator may propose a successor or complete a rotation; any other node is refused, even a
+// control node. A node that joins with a key that is only proposed is asked to retry, and joins once the
+// rotation is complete.
+func TestOnlyRotatorCanProposeAndCompleteRotation(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	rotator := mesh.In("us-east")
 	first := mesh.IssueScheduled("edge", mesh.NewSecret().PublicKey(), time.Hour, rotator)
 	requestRotation(t, mesh, first.Id)
+
 	ctx, cancel := context.WithTimeout(t.Context(), 3*nodetest.Patience)
 	defer cancel()
 	propose := func(from *nodetest.Region, next keyring.ProvisioningSecret) error {
@@ -124,6 +131,7 @@ func TestOnlyTheRotatorMakesSuccessors(t *testing.T) {
 			return err
 		})
 	}
+
 	complete := func(from *nodetest.Region, next keyring.ProvisioningSecret) error {
 		return callAs(ctx, from.DataDir(), func(ctx context.Context, c iapmeshv1.MeshServiceClient) error {
 			_, err := c.CompleteRotation(ctx, &iapmeshv1.CompleteRotationRequest{KeyId: first.Id, SuccessorId: next.ID()})
@@ -136,22 +144,23 @@ func TestOnlyTheRotatorMakesSuccessors(t *testing.T) {
 		if region != rotator {
 			if err := propose(region, next); !fault.Is(err, fault.Denied) ||
 				!strings.Contains(err.Error(), "not its rotator") {
-				t.Errorf("%s proposes: %v, want denied", region.Name, err)
+				t.Errorf("ProposeSuccessor by %s: got error %v, want Denied with \"not its rotator\"", region.Name, err)
 			}
 			continue
 		}
-		mesh.Eventually("the key is due",
+		mesh.Eventually("the rotator's proposal is accepted",
 			func() bool { return propose(region, next) == nil })
 		for _, other := range []*nodetest.Region{mesh.In("eu-west"), mesh.In("ap-south")} {
 			if err := complete(other, next); !fault.Is(err, fault.Denied) {
-				t.Errorf("%s completes: %v, want denied", other.Name, err)
+				t.Errorf("CompleteRotation by %s: got error %v, want Denied", other.Name, err)
 			}
 		}
+
 		file := filepath.Join(t.TempDir(), "next.key")
 		if err := os.WriteFile(file, []byte(next.String()), 0o600); err != nil {
 			t.Fatal(err)
 		}
-		retryAfter := func() (lines string) { // as every control node counts them
+		unavailableJoinCounts := func() (lines string) { // the counters of all control nodes
 			for _, name := range []string{"eu-west", "us-east", "ap-south"} {
 				_, after, _ := strings.Cut(mesh.In(name).Metrics(), `iapmesh_join_attempts_total{result="unavailable"}`)
 				line, _, _ := strings.Cut(after, "\n")
@@ -159,20 +168,22 @@ func TestOnlyTheRotatorMakesSuccessors(t *testing.T) {
 			}
 			return lines
 		}
-		before := retryAfter()
+
+		before := unavailableJoinCounts()
 		early := mesh.StartNodeByKey(file, "edge", "proxy")
-		mesh.Eventually("it is told to come again", func() bool { return retryAfter() != before })
+		mesh.Eventually("the early join has been asked to retry", func() bool { return unavailableJoinCounts() != before })
 		if err := complete(region, next); err != nil {
-			t.Errorf("the rotator completes: %v", err)
+			t.Errorf("CompleteRotation by the rotator: got error %v, want success", err)
 		}
 		early.AwaitReady()
 	}
+
 	keys := 0
-	mesh.Eventually("the first key and its successor", func() bool {
+	mesh.Eventually("the mesh lists the first key and its successor", func() bool {
 		keys = len(mesh.Keys("edge"))
 		return keys >= 2
 	})
 	if keys != 2 {
-		t.Errorf("%d keys, want the first and its successor", keys)
+		t.Errorf("the mesh has %d keys named edge, want 2: the first key and its successor", keys)
 	}
 }

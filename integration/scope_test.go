@@ -19,7 +19,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// thief holds the whole data directory of a node, its seal included, and signs sessions as the node could.
+// thief has a node's whole data directory, including its seal key, and can sign sessions as that node.
 type thief struct {
 	key ed25519.PrivateKey
 	kid string
@@ -31,6 +31,7 @@ func takeOver(t *testing.T, dataDir string) thief {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	sealed, err := os.ReadFile(filepath.Join(dataDir, "keys.sealed"))
 	if err != nil {
 		t.Fatal(err)
@@ -39,6 +40,7 @@ func takeOver(t *testing.T, dataDir string) thief {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	var keys struct {
 		Session []byte `json:"session"`
 	}
@@ -49,10 +51,12 @@ func takeOver(t *testing.T, dataDir string) thief {
 	return thief{key, keyring.SigningKID(keyring.SigningSession, key.Public().(ed25519.PublicKey))}
 }
 
-// forge signs a session at a revision, for a subject of group dev/finance, on any host.
+// forge signs a session at the given revision, for a subject in the group dev/finance. The session is not
+// tied to a host.
 func (th thief) forge(t *testing.T, subject string, at *iapmeshv1.Revision) string {
 	t.Helper()
 	rev := fmt.Sprintf("%d.%d", at.Epoch, at.Index)
+
 	part := func(v any) string {
 		data, err := json.Marshal(v)
 		if err != nil {
@@ -60,6 +64,7 @@ func (th thief) forge(t *testing.T, subject string, at *iapmeshv1.Revision) stri
 		}
 		return base64.RawURLEncoding.EncodeToString(data)
 	}
+
 	now := time.Now()
 	signed := part(map[string]string{"alg": "EdDSA", "typ": "iapmesh-session+jwt", "kid": th.kid, "krev": rev}) +
 		"." + part(map[string]any{
@@ -71,9 +76,9 @@ func (th thief) forge(t *testing.T, subject string, at *iapmeshv1.Revision) stri
 	return signed + "." + base64.RawURLEncoding.EncodeToString(ed25519.Sign(th.key, []byte(signed)))
 }
 
-// A node that joined under a key for some routes speaks for those alone, whatever it does: what it signs
-// counts nowhere else, also where its whole disk is in wrong hands.
-func TestANodesScopeHoldsAfterTheJoin(t *testing.T) {
+// A node that joined with a key for some routes is trusted only for those routes. Sessions that it signs
+// are valid nowhere else, even if an attacker has its whole disk.
+func TestSessionsSignedByScopedNodeAreValidOnlyOnItsRoutes(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	home := mesh.In("eu-west")
@@ -81,14 +86,15 @@ func TestANodesScopeHoldsAfterTheJoin(t *testing.T) {
 		func(r *iapmeshv1.IssueKeyRequest) { r.RouteSelector = "echo" })})
 	wide := mesh.AddNodeWith("wide", nodetest.NodeOptions{Key: mesh.IssueKey("all", nil)})
 	if n := narrow.Node(); n.RouteSelector != "echo" {
-		t.Fatalf("its selector is %q", n.RouteSelector)
+		t.Fatalf("route selector of the scoped node = %q, want \"echo\"", n.RouteSelector)
 	}
+
 	bob := home.SignIn("bob@example.com")
 	narrow.EventuallyServes(bob)
 	if status := narrow.Status("", nodetest.FinanceHost, "/"); status != http.StatusMisdirectedRequest {
-		t.Errorf("it answers for a route that it does not serve: %d", status)
+		t.Errorf("status at the scoped node for a route outside its scope = %d, want 421", status)
 	}
-	ana := narrow.SignIn("ana@example.com") // an assertion of its own slot, which verifies at its host
+	ana := narrow.SignIn("ana@example.com") // the node signs the assertion with its own scope's key, which verifies at its host
 	home.Serves(ana, http.StatusOK)
 
 	at := mesh.Status().Revision
@@ -97,33 +103,36 @@ func TestANodesScopeHoldsAfterTheJoin(t *testing.T) {
 		echo, billing int
 	}{
 		{narrow, http.StatusOK, http.StatusUnauthorized},
-		{wide, http.StatusOK, http.StatusOK}, // so it is the scope that refuses the other
+		{wide, http.StatusOK, http.StatusOK}, // control case: shows that the scope is what refuses the forged session above
 	} {
 		forged := takeOver(t, tc.from.DataDir()).forge(t, bob.Subject, at)
 		if got := home.Status(forged, nodetest.EchoHost, "/whoami"); got != tc.echo {
-			t.Errorf("what %s signed, at echo: %d, want %d", tc.from.Name, got, tc.echo)
+			t.Errorf("session forged with the key of %s: status at echo = %d, want %d", tc.from.Name, got, tc.echo)
 		}
 		if got := home.Status(forged, nodetest.FinanceHost, "/"); got != tc.billing {
-			t.Errorf("what %s signed, at billing: %d, want %d", tc.from.Name, got, tc.billing)
+			t.Errorf("session forged with the key of %s: status at billing = %d, want %d", tc.from.Name, got, tc.billing)
 		}
 	}
 
-	// Another key does not widen that: a node can only be bound to a key for the same routes.
+	// Rebinding cannot widen the scope: a node can be bound only to a key for the same routes.
 	every := mesh.IssueKey("every", nil)
 	if err := narrow.Rebind(every); err == nil {
-		t.Error("it was bound to a key for every route")
+		t.Error("the scoped node was rebound to a key for all routes, want Rebind refused")
 	}
 }
 
-// A node that was away for a day and more proves its key and is back; one that was away for a week is not.
-func TestANodeThatWasAwayForDaysComesBack(t *testing.T) {
+// A node that was away for more than a day becomes active again by proving its key. A node that was away
+// for a week has left the mesh.
+func TestExpiredNodeReturnsButNotAfterAWeek(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	a, b := mesh.AddNode("a", "proxy"), mesh.AddNode("b", "proxy")
-	mesh.AwaitVoters() // both have confirmed their joins: else they do not expire, they leave
-	becomes := func(name string, want iapmeshv1.NodeState) {
+	mesh.AwaitVoters() // wait until both have confirmed their joins; an unconfirmed node leaves instead of expiring
+
+	awaitState := func(name string, want iapmeshv1.NodeState) {
 		mesh.Eventually(name+" becomes "+want.String(), func() bool {
-			// Who has no view believes nobody until the leader's certificate is renewed.
+			// The status may fail at first: a client has no view, so it trusts no node until the leader's
+			// certificate is renewed.
 			status, err := mesh.TryStatus()
 			for _, n := range status.GetNodes() {
 				if n.Node.Name == name+"-1" {
@@ -133,20 +142,23 @@ func TestANodeThatWasAwayForDaysComesBack(t *testing.T) {
 			return false
 		})
 	}
+
 	a.Stop()
 	b.Stop()
-	mesh.Drift(25 * time.Hour) // the leader's clock, too: it has listened all that time
-	becomes("a", iapmeshv1.NodeState_NODE_STATE_EXPIRED)
-	becomes("b", iapmeshv1.NodeState_NODE_STATE_EXPIRED)
+	mesh.Drift(25 * time.Hour) // also moves the leader's clock, as if the leader had been listening all that time
+	awaitState("a", iapmeshv1.NodeState_NODE_STATE_EXPIRED)
+	awaitState("b", iapmeshv1.NodeState_NODE_STATE_EXPIRED)
+
 	a.Start()
-	becomes("a", iapmeshv1.NodeState_NODE_STATE_ACTIVE)
+	awaitState("a", iapmeshv1.NodeState_NODE_STATE_ACTIVE)
 	a.AwaitReady()
+
 	mesh.Drift(7 * 24 * time.Hour)
-	becomes("b", iapmeshv1.NodeState_NODE_STATE_LEFT)
-	becomes("a", iapmeshv1.NodeState_NODE_STATE_ACTIVE) // whatever the leader's clock did, it was there
+	awaitState("b", iapmeshv1.NodeState_NODE_STATE_LEFT)
+	awaitState("a", iapmeshv1.NodeState_NODE_STATE_ACTIVE) // the running node stays active despite the clock change
 	b.Start()
 	var removed *membership.RemovedError
 	if err := b.AwaitEnd(); !errors.As(err, &removed) || removed.State != keyring.NodeLeft {
-		t.Errorf("it ended by %v", err)
+		t.Errorf("the node that was away for a week exited with %v, want a RemovedError with the state left", err)
 	}
 }

@@ -28,7 +28,8 @@ func searchClient(t *testing.T, mesh *nodetest.Mesh, at *nodetest.Region) iapmes
 	}))
 }
 
-// awaitSearches returns the records with this filter, once the aggregator has at least one.
+// awaitSearches waits until the aggregator has at least one search record with the given filter, and
+// returns all such records.
 func awaitSearches(mesh *nodetest.Mesh, at *nodetest.Region, filter string) (records []audit.Record) {
 	mesh.Eventually("a record with the filter "+filter, func() bool {
 		for _, found := range at.Records(&iapmeshv1.QueryRequest{Kind: "search"}) {
@@ -48,6 +49,7 @@ func TestAggregatorsRecordSearches(t *testing.T) {
 	mesh.UseKey("store", iapmeshv1.Role_ROLE_AGGREGATOR)
 	store := mesh.AddNode("store", "aggregator")
 	client, storeID := searchClient(t, mesh, store), store.NodeID()
+
 	search := func(req *iapmeshv1.QueryRequest) {
 		mesh.Eventually("the aggregator returns a record", func() bool {
 			stream, err := client.Query(ctx, req)
@@ -81,17 +83,17 @@ func TestAggregatorsRecordSearches(t *testing.T) {
 		got := awaitSearches(mesh, control, filter)
 		if len(got) != 1 || got[0].Detail["action"] != action ||
 			got[0].Actor.Subject != "admin/"+mesh.Profile().Name {
-			t.Errorf("%s: want one %s, got %+v", filter, action, got)
+			t.Errorf("records of the search %q: want one %s by the administrator, got %+v", filter, action, got)
 		}
 	}
 
-	// Without any control node, the search works and its record waits.
+	// Without any control node, the search still works, and its record is delivered later.
 	control.Stop()
 	search(&iapmeshv1.QueryRequest{Limit: 1})
 	control.Start()
 	control.AwaitReady()
 	if r := awaitSearches(mesh, control, "limit=1")[0]; r.Detail["aggregator"] != storeID {
-		t.Errorf("the record does not name the aggregator: %+v", r)
+		t.Errorf("record of the search = %+v, want it to name the aggregator", r)
 	}
 }
 
@@ -118,7 +120,7 @@ func TestSearchWorksWithFullSpool(t *testing.T) {
 	})
 
 	if len(store.Records(&iapmeshv1.QueryRequest{Kind: "run"})) == 0 {
-		t.Error("the search found nothing")
+		t.Error("a search while the spool is full returned no records, want it to work")
 	}
 
 	mesh.Heal(store.Name)

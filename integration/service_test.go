@@ -18,14 +18,15 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-// A job gets a token from its platform, and calls in each region.
-func TestAServiceCallsInEveryRegionWithItsPlatformsToken(t *testing.T) {
+// A job gets a token from its platform, and uses it to call an application through every region.
+func TestServiceWithPlatformTokenIsServedInEveryRegion(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	fetched := make(chan struct{}, 100)
 	var issuer string
 	platform := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -38,10 +39,12 @@ func TestAServiceCallsInEveryRegionWithItsPlatformsToken(t *testing.T) {
 	}))
 	defer platform.Close()
 	issuer = platform.URL
+
 	application := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		_, _ = w.Write([]byte(r.Header.Get("X-Forwarded-User")))
 	}))
 	defer application.Close()
+
 	ca := pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: platform.Certificate().Raw})
 	mesh.Apply(`
 kind: Service
@@ -59,9 +62,11 @@ upstreams: [{url: "` + application.URL + `"}]
 allow: [{services: [job]}]
 assertion: {claim_headers: {X-Forwarded-User: subject}}
 `)
-	for range 4 { // three proxies, and the leader, which would warn; without any call
+
+	for range 4 { // the three proxies and the leader, which would warn of a failure, all fetch the keys before any request
 		<-fetched
 	}
+
 	signer, err := jose.NewSigner(jose.SigningKey{Algorithm: jose.ES256,
 		Key: jose.JSONWebKey{Key: key, KeyID: "k"}}, nil)
 	if err != nil {
@@ -80,6 +85,7 @@ assertion: {claim_headers: {X-Forwarded-User: subject}}
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	client := &http.Client{Transport: &http.Transport{TLSClientConfig: &tls.Config{InsecureSkipVerify: true}}}
 	defer client.CloseIdleConnections()
 	call := func(r *nodetest.Region) int {
@@ -97,11 +103,13 @@ assertion: {claim_headers: {X-Forwarded-User: subject}}
 		res.Body.Close()
 		return res.StatusCode
 	}
+
 	for _, r := range mesh.Regions() {
 		if status := call(r); status != http.StatusOK {
-			t.Errorf("%s answers %d", r.Name, status)
+			t.Errorf("status of the service's request at %s = %d, want 200", r.Name, status)
 		}
 	}
+
 	mesh.Block("service/job")
 	for _, r := range mesh.Regions() {
 		mesh.Eventually(r.Name+" refuses the service", func() bool { return call(r) == http.StatusUnauthorized })

@@ -11,13 +11,14 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// A service calls in every region, with the old key and the new one, until somebody revokes the old one. Then
-// also what it has open ends.
-func TestAServiceCallsWhileItsKeyIsRotated(t *testing.T) {
+// After a rotation, a service can use both the old and the new key in every region, until the old key is
+// revoked. The revocation also closes the requests that are open with the old key.
+func TestServiceKeyRotationKeepsOldKeyUntilRevoked(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	mesh.AddNode("us-east", "proxy").AwaitReady()
 	mesh.Apply("kind: Service\nname: ci\n")
+
 	token := func(key keyring.ProvisioningSecret) *nodetest.Session {
 		signed, err := service.SignToken(key, nodetest.EchoHost, time.Now(), time.Now().Add(time.Hour))
 		if err != nil {
@@ -25,28 +26,29 @@ func TestAServiceCallsWhileItsKeyIsRotated(t *testing.T) {
 		}
 		return mesh.Program("key "+key.ID(), signed)
 	}
-	served := func(r *nodetest.Region, s *nodetest.Session) {
+	awaitServed := func(r *nodetest.Region, s *nodetest.Session) {
 		t.Helper()
 		mesh.Eventually(r.Name+" knows the key of "+s.User, func() bool {
 			return s.Poll(r, nodetest.EchoHost, "/whoami") == http.StatusOK
 		})
 	}
+
 	secret := mesh.NewSecret()
 	mesh.Issue("", secret.PublicKey(), func(r *iapmeshv1.IssueKeyRequest) {
 		r.Service, r.Grants, r.MaxUses, r.RouteSelector = "ci", nil, nil, "echo"
 	})
 	before := token(secret)
 	for _, r := range mesh.Regions() {
-		served(r, before)
+		awaitServed(r, before)
 		if echo := r.Verifies(before); echo.Claims.Subject != "service/ci" {
-			t.Errorf("%s tells the application that %q calls", r.Name, echo.Claims.Subject)
+			t.Errorf("subject in the assertion from %s = %q, want service/ci", r.Name, echo.Claims.Subject)
 		}
 	}
 
 	next := mesh.RotateKeyWithGrace("ci", time.Hour)
 	after := token(next)
 	for _, r := range mesh.Regions() {
-		served(r, after)
+		awaitServed(r, after)
 		r.Serves(before, http.StatusOK)
 	}
 
@@ -59,7 +61,7 @@ func TestAServiceCallsWhileItsKeyIsRotated(t *testing.T) {
 	select {
 	case <-download:
 	case <-time.After(nodetest.Patience):
-		t.Error("a download with the revoked key continues")
+		t.Error("a download with the revoked key stays open, want it closed")
 	}
 	mesh.Eventually("the audit log has the calls with the new key", func() bool {
 		return len(mesh.Records(&iapmeshv1.QueryRequest{ProvisioningKey: next.ID(), Kind: "decision"})) > 0

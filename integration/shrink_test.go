@@ -9,8 +9,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// leaves stops a node and lets it leave.
-func leaves(t *testing.T, r *nodetest.Region) {
+// stopAndLeave stops a node and makes it leave the mesh.
+func stopAndLeave(t *testing.T, r *nodetest.Region) {
 	t.Helper()
 	r.Stop()
 	ctx, cancel := context.WithTimeout(t.Context(), nodetest.Patience)
@@ -20,33 +20,35 @@ func leaves(t *testing.T, r *nodetest.Region) {
 	}
 }
 
-// makeLeader returns when a node leads.
+// makeLeader transfers the leadership to r, and waits until r is the leader.
 func makeLeader(mesh *nodetest.Mesh, r *nodetest.Region) {
 	mesh.Eventually(r.Name+" leads", func() bool {
 		if _, err := mesh.TryTransferLeadership(r.Config().Name); err != nil {
 			return false
 		}
-		mesh.AwaitVoters() // while two vote, a busy machine may elect the other one again
+		mesh.AwaitVoters() // while two nodes vote, a busy machine may elect the other one again
 		return mesh.Leader() == r
 	})
 }
 
-// twoOfThree is a mesh whose leader has left. Of the others, the aggregator is the one that does not vote.
-func twoOfThree(t *testing.T) (mesh *nodetest.Mesh, voter, follower *nodetest.Region) {
+// startShrunkMesh starts three control nodes and makes one of them leave. Of the remaining two, only one
+// votes; the other, which is also the aggregator, follows it.
+func startShrunkMesh(t *testing.T) (mesh *nodetest.Mesh, voter, follower *nodetest.Region) {
 	t.Helper()
 	mesh = nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	makeLeader(mesh, mesh.In("us-east"))
-	leaves(t, mesh.In("us-east"))
+	stopAndLeave(t, mesh.In("us-east"))
 	mesh.AwaitVoters()
 	makeLeader(mesh, mesh.In("ap-south"))
 	return mesh, mesh.In("ap-south"), mesh.In("eu-west")
 }
 
-func TestThreeControlNodesBecomeOneAndThreeAgain(t *testing.T) {
+func TestControlPlaneShrinksToOneNodeAndGrowsBack(t *testing.T) {
 	t.Parallel()
-	mesh, voter, last := twoOfThree(t)
+	mesh, voter, last := startShrunkMesh(t)
 	makeLeader(mesh, last)
-	leaves(t, voter)
+	stopAndLeave(t, voter)
+
 	last.Stop()
 	last.Start()
 	mesh.IssueKey("by-one-vote", nil)
@@ -59,12 +61,13 @@ func TestThreeControlNodesBecomeOneAndThreeAgain(t *testing.T) {
 	mesh.IssueKey("by-the-new-votes", nil)
 }
 
-func TestRecoverFromTheControlNodeThatDoesNotVote(t *testing.T) {
+func TestRecoverFromNonVotingControlNode(t *testing.T) {
 	t.Parallel()
-	mesh, voter, survivor := twoOfThree(t)
+	mesh, voter, survivor := startShrunkMesh(t)
 	bob := survivor.SignIn("bob@example.com")
 	mesh.Block(bob.Subject)
 	survivor.EventuallyRefuses(bob)
+
 	voter.Stop()
 	survivor.Stop()
 	if _, err := survivor.Recover(); err != nil {
@@ -72,9 +75,10 @@ func TestRecoverFromTheControlNodeThatDoesNotVote(t *testing.T) {
 	}
 	survivor.Start()
 	mesh.Confirm()
+
 	if !slices.ContainsFunc(mesh.Revocations(), func(r *iapmeshv1.RevocationStatus) bool {
 		return r.Revocation.Value == bob.Subject
 	}) {
-		t.Error("the block is lost")
+		t.Error("Bob's block is missing after the recovery, want it kept")
 	}
 }

@@ -36,7 +36,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// secrets are what a thief wants, by name, and the material in which each lies once the seal is open.
+// secrets holds the secrets to search for, by name. For each, material is the unsealed data in which it
+// must be found, which proves that the search works.
 type secrets struct {
 	t        *testing.T
 	wanted   map[string][]byte
@@ -46,15 +47,16 @@ type secrets struct {
 func (s *secrets) want(name string, secret, material []byte) {
 	s.t.Helper()
 	if len(secret) < 16 {
-		s.t.Fatalf("%s: %d bytes: too few to be told from chance", name, len(secret))
+		s.t.Fatalf("the secret %s has only %d bytes, want at least 16 so that it cannot match by chance", name, len(secret))
 	}
 	s.wanted[name], s.material[name] = secret, material
 }
 
-// stolen is one node's directory, with what opens it.
-type stolen struct {
+// stolenDir is a thief's copy of one node's data directory, together with the seal that the test uses to
+// find the secrets in it.
+type stolenDir struct {
 	t      *testing.T
-	config node.Config // of the original
+	config node.Config // the original node's configuration
 	dir    string      // the thief's copy, without the key file
 	loot   stolenFiles
 	sealer *seal.Sealer
@@ -68,28 +70,32 @@ type stolen struct {
 	secrets
 }
 
-// rob takes the directory of a node that is stopped; its key file was kept elsewhere.
-func rob(t *testing.T, r *nodetest.Region) *stolen {
+// stealDataDir copies the data directory of a stopped node without its seal key file, as if that were kept
+// elsewhere, and collects the node's own secrets.
+func stealDataDir(t *testing.T, r *nodetest.Region) *stolenDir {
 	t.Helper()
-	s := &stolen{t: t, config: r.Config(), dir: filepath.Join(t.TempDir(), "stolen"),
+	s := &stolenDir{t: t, config: r.Config(), dir: filepath.Join(t.TempDir(), "stolen"),
 		secrets: secrets{t, map[string][]byte{}, map[string][]byte{}}}
 	var err error
 	if s.sealer, err = seal.Open(t.Context(), s.config.DataDir, nil); err != nil {
 		t.Fatal(err)
 	}
+
 	keyFile := filepath.Join(s.config.DataDir, "seal.key")
 	key, err := os.ReadFile(keyFile)
 	if err != nil {
 		t.Fatal(err)
 	}
 	s.want("the key of the seal", key, key)
-	if err := errFirst(os.Rename(keyFile, filepath.Join(t.TempDir(), "seal.key")),
+
+	if err := firstError(os.Rename(keyFile, filepath.Join(t.TempDir(), "seal.key")),
 		os.CopyFS(s.dir, os.DirFS(s.config.DataDir))); err != nil {
 		t.Fatal(err)
 	}
 	if err := os.Chmod(s.dir, 0o700); err != nil {
 		t.Fatal(err)
 	}
+
 	s.loot = stealFiles(t, s.dir)
 	if err := json.Unmarshal(s.loot["node.json"], &s.public); err != nil {
 		t.Fatal(err)
@@ -101,6 +107,7 @@ func rob(t *testing.T, r *nodetest.Region) *stolen {
 	s.want("node key", s.keys.Node, opened)
 	s.want("first session key", s.keys.Session, opened)
 	s.want("sealing key", s.keys.Sealing, opened)
+
 	for name := range s.loot {
 		kid, ok := strings.CutPrefix(strings.TrimSuffix(name, ".key"), "session-keys/")
 		if !ok {
@@ -113,21 +120,23 @@ func rob(t *testing.T, r *nodetest.Region) *stolen {
 		}
 		s.want("session key "+kid, f.Seed, opened)
 	}
+
 	for name := range s.loot {
 		if context, ok := s.rotateContext(name); ok {
-			s.wantSecretOnItsWay(s.open(name, context))
+			s.wantPendingRotationSecret(s.open(name, context))
 		}
 	}
 	return s
 }
 
-// rotateContext is what the secret of a rotation under way is sealed for, if the file holds one.
-func (s *stolen) rotateContext(file string) (string, bool) {
+// rotateContext returns the encryption context of a file that holds the secret of a key rotation in
+// progress, and reports whether the file is of that kind.
+func (s *stolenDir) rotateContext(file string) (string, bool) {
 	predecessor, ok := strings.CutPrefix(strings.TrimSuffix(file, ".sealed"), "rotate/")
 	return "iapmesh/rotate/v1/" + s.public.NodeID + "/" + predecessor, ok
 }
 
-func (s *stolen) wantSecretOnItsWay(opened []byte) {
+func (s *stolenDir) wantPendingRotationSecret(opened []byte) {
 	s.t.Helper()
 	var e struct{ Secret string }
 	if err := json.Unmarshal(opened, &e); err != nil {
@@ -138,11 +147,11 @@ func (s *stolen) wantSecretOnItsWay(opened []byte) {
 		s.t.Fatal(err)
 	}
 	s.want("secret on its way", []byte(e.Secret)[len("iapk_")+17:], opened)
-	// There it is base62.
+	// The file has the key in base62, so the raw seed serves as its own material.
 	s.want("seed of a secret on its way", secret.PrivateKey().Seed(), secret.PrivateKey().Seed())
 }
 
-func errFirst(errs ...error) error {
+func firstError(errs ...error) error {
 	for _, err := range errs {
 		if err != nil {
 			return err
@@ -151,34 +160,34 @@ func errFirst(errs ...error) error {
 	return nil
 }
 
-// open opens a file by the seal.
-func (s *stolen) open(name, context string) []byte {
+// open decrypts a file with the node's real seal.
+func (s *stolenDir) open(name, context string) []byte {
 	s.t.Helper()
 	opened, err := s.sealer.Open(s.loot[name], []byte(context))
 	if err != nil {
-		s.t.Fatalf("%s: with the seal: %v", name, err)
+		s.t.Fatalf("decrypt %s with the node's own seal: %v", name, err)
 	}
 	return opened
 }
 
-// noTransport is for an engine that never runs.
+// noTransport is a Raft transport for an engine that is opened but never run.
 type noTransport struct{ raftstore.Transport }
 
 // Close implements raftstore.Transport.
 func (noTransport) Close() error { return nil }
 
 // raftIn opens the engine in a data directory.
-func (s *stolen) raftIn(dir string, sealer *seal.Sealer) (*raftstore.Store, error) {
+func (s *stolenDir) raftIn(dir string, sealer *seal.Sealer) (*raftstore.Store, error) {
 	return s.engineIn(filepath.Join(dir, "raft"), sealer)
 }
 
-func (s *stolen) engineIn(dir string, sealer *seal.Sealer) (*raftstore.Store, error) {
+func (s *stolenDir) engineIn(dir string, sealer *seal.Sealer) (*raftstore.Store, error) {
 	return raftstore.Open(raftstore.Config{Dir: dir, NodeID: s.public.NodeID, Seal: sealer,
 		Transport: noTransport{}})
 }
 
 // replicaIn opens the replica in a data directory.
-func (s *stolen) replicaIn(dir string, sealer *seal.Sealer) (*replica.Replica, error) {
+func (s *stolenDir) replicaIn(dir string, sealer *seal.Sealer) (*replica.Replica, error) {
 	return replica.Open(replica.Config{
 		Dir: filepath.Join(dir, "replica"), MeshID: s.public.MeshID, Seal: sealer,
 		Dial: func(context.Context) (iapmeshv1.MeshServiceClient, string, error) {
@@ -187,8 +196,9 @@ func (s *stolen) replicaIn(dir string, sealer *seal.Sealer) (*replica.Replica, e
 	})
 }
 
-// wantState takes every secret of the replicated state that this node opens with its seal.
-func (s *stolen) wantState(reader store.Reader) {
+// wantState adds every secret in the replicated state to the search, after decrypting it with this node's
+// sealing key.
+func (s *stolenDir) wantState(reader store.Reader) {
 	s.t.Helper()
 	ctx, cancel := context.WithCancel(s.t.Context())
 	source := state.NewSource(reader, slog.New(slog.DiscardHandler))
@@ -200,6 +210,7 @@ func (s *stolen) wantState(reader store.Reader) {
 	if err != nil {
 		s.t.Fatal(err)
 	}
+
 	key, err := seal.ParseSealingKey(s.keys.Sealing)
 	if err != nil {
 		s.t.Fatal(err)
@@ -208,7 +219,7 @@ func (s *stolen) wantState(reader store.Reader) {
 	for name, secret := range v.Keyring.Secrets {
 		plain, err := member.Open(v.Keyring, secret.RecipientGroup, secret.Name)
 		if err != nil {
-			s.t.Fatalf("secret %s: with the seal: %v", name, err)
+			s.t.Fatalf("decrypt the secret %s with the node's own key: %v", name, err)
 		}
 		s.want("secret "+name, plain, plain)
 		for i, part := range keysIn(plain) {
@@ -226,6 +237,7 @@ func keysIn(plain []byte) (out [][]byte) {
 			}
 		}
 	}
+
 	var v any
 	if json.Unmarshal(plain, &v) != nil {
 		return out
@@ -251,8 +263,8 @@ func keysIn(plain []byte) (out [][]byte) {
 	return out
 }
 
-// has holds that what is wanted includes these.
-func (s *stolen) has(names ...string) {
+// checkSearchesFor checks that, for each name, the search includes a secret whose name begins with it.
+func (s *stolenDir) checkSearchesFor(names ...string) {
 	s.t.Helper()
 	for _, name := range names {
 		found := false
@@ -260,54 +272,59 @@ func (s *stolen) has(names ...string) {
 			found = found || strings.HasPrefix(have, name)
 		}
 		if !found {
-			s.t.Errorf("%s: nothing of the kind was looked for", name)
+			s.t.Errorf("the search includes no secret whose name begins with %q", name)
 		}
 	}
 }
 
-// worthNothing holds that no file holds a secret, and that the search would have found it.
-func (s *stolen) worthNothing() {
+// checkNoSecretsReadable checks that no stolen file contains a secret, and that the search does find each
+// secret in its unsealed data.
+func (s *stolenDir) checkNoSecretsReadable() {
 	s.t.Helper()
 	for name, secret := range s.wanted {
-		if holds(s.material[name], secret) == "" {
-			s.t.Errorf("%s: is not found in what the seal opens: the search is worth nothing", name)
+		if findEncoded(s.material[name], secret) == "" {
+			s.t.Errorf("the search does not find the %s even in its unsealed data, so it proves nothing", name)
 		}
 		for file, data := range s.loot {
-			if how := holds(data, secret); how != "" {
-				s.t.Errorf("%s holds the %s (%s)", file, name, how)
+			if how := findEncoded(data, secret); how != "" {
+				s.t.Errorf("the stolen file %s contains the %s (encoding: %s)", file, name, how)
 			}
 		}
 	}
+
 	table := dataDirectory()
 	for file, data := range s.loot {
 		for _, known := range []string{nodetest.EchoHost, nodetest.FinanceHost, "ana@example.com", "dev/finance"} {
 			if kind, _ := kindOf(table, file); kind == sealed && bytes.Contains(data, []byte(known)) {
-				s.t.Errorf("%s holds %q in the open", file, known)
+				s.t.Errorf("the sealed file %s contains %q in plain text", file, known)
 			}
 		}
 	}
 }
 
-// doesNotOpen holds that neither the node nor any part of it opens the thief's copy, by no seal, or one of
-// their own.
-func (s *stolen) doesNotOpen(part func(dir string, sealer *seal.Sealer) error) {
+// checkCannotUnseal checks that neither a node nor any single store can open the thief's copy, either
+// without a seal or with the thief's own seal.
+func (s *stolenDir) checkCannotUnseal(part func(dir string, sealer *seal.Sealer) error) {
 	s.t.Helper()
 	c := s.config
 	c.DataDir = s.dir
 	if _, err := node.NewIn(s.t.Context(), c, node.Env{}); !fault.Is(err, fault.Invalid) ||
 		!strings.Contains(err.Error(), "none of the key providers can unseal it") {
-		s.t.Errorf("the node opens without the key: %v", err)
+		s.t.Errorf("open the stolen directory without its seal key: got error %v, want Invalid with \"none of the key providers can unseal it\"",
+			err)
 	}
+
 	own := filepath.Join(s.t.TempDir(), "own")
-	thief := thiefIn(s.t, own)
+	thief := newThiefSeal(s.t, own)
 	if err := part(s.dir, thief); err == nil {
-		s.t.Error("the state opens by another seal")
+		s.t.Error("the stolen state opened with the thief's seal, want an error")
 	}
 	keys, err := session.OpenKeys(session.KeysConfig{Node: s.public.NodeID,
 		Dir: filepath.Join(s.dir, "session-keys"), Sealer: thief})
 	if err == nil {
-		s.t.Errorf("the session keys open by another seal: %v", keys)
+		s.t.Errorf("the stolen session keys opened with the thief's seal, want an error: %v", keys)
 	}
+
 	for name, data := range s.loot {
 		if kind, _ := kindOf(dataDirectory(), name); kind != sealed {
 			continue
@@ -316,11 +333,12 @@ func (s *stolen) doesNotOpen(part func(dir string, sealer *seal.Sealer) error) {
 		for _, context := range []string{"", "iapmesh/node-keys/v1", "iapmesh/session-key/v1/" + s.public.NodeID,
 			rotate} {
 			if opened, err := thief.Open(data, []byte(context)); err == nil {
-				s.t.Errorf("%s opens by another seal: %x", name, opened)
+				s.t.Errorf("the stolen file %s decrypted with the thief's seal, want an error: %x", name, opened)
 			}
 		}
 	}
-	// Their own seal in place of the true one: what lies under that is still closed.
+
+	// Replacing the seal file with the thief's own must not open the data that the real seal encrypted.
 	stored, err := os.ReadFile(filepath.Join(own, seal.FileName))
 	if err != nil {
 		s.t.Fatal(err)
@@ -330,12 +348,13 @@ func (s *stolen) doesNotOpen(part func(dir string, sealer *seal.Sealer) error) {
 	}
 	if _, err := node.NewIn(s.t.Context(), c, node.Env{}); err == nil ||
 		!strings.Contains(err.Error(), "encrypted with a different key") {
-		s.t.Errorf("the node opens under a seal of the thief's: %v", err)
+		s.t.Errorf("open the stolen directory with the thief's seal file: got error %v, want \"encrypted with a different key\"",
+			err)
 	}
 }
 
-// thiefIn makes a seal of the thief's own.
-func thiefIn(t *testing.T, dir string) *seal.Sealer {
+// newThiefSeal creates a new seal in dir, which the thief controls.
+func newThiefSeal(t *testing.T, dir string) *seal.Sealer {
 	t.Helper()
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		t.Fatal(err)
@@ -347,17 +366,18 @@ func thiefIn(t *testing.T, dir string) *seal.Sealer {
 	return thief
 }
 
-// greet comes to a control node with the stolen node's certificate and a key, and reports whether the node
-// speaks to it.
-func (s *stolen) greet(address string, key ed25519.PrivateKey) error {
+// dialWithStolenCertificate connects to a control node with the stolen node's certificate and the given
+// private key. It returns nil if the control node accepts the connection.
+func (s *stolenDir) dialWithStolenCertificate(address string, key ed25519.PrivateKey) error {
 	s.t.Helper()
 	cert := &tls.Certificate{Certificate: append([][]byte{s.public.Certificate}, s.public.Bundle...),
 		PrivateKey: key}
 	dialer := &tls.Dialer{Config: &tls.Config{
-		InsecureSkipVerify:   true, // a thief trusts whom they like
+		InsecureSkipVerify:   true, // a thief has no need to verify the server
 		NextProtos:           []string{peer.ProtoMesh},
 		GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return cert, nil },
 	}}
+
 	conn, err := dialer.DialContext(s.t.Context(), "tcp", address)
 	if err != nil {
 		return err
@@ -370,26 +390,30 @@ func (s *stolen) greet(address string, key ed25519.PrivateKey) error {
 	return err
 }
 
-func TestAStolenDataDirectoryIsWorthNothing(t *testing.T) {
+func TestStolenDataDirectoryRevealsNoSecrets(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	edge := mesh.AddNode("edge", "proxy")
 	mesh.AwaitVoters()
-	// Which cannot be written: the secret waits.
+
+	// The key file's directory does not exist, so the rotation cannot finish and its secret stays in the data
+	// directory.
 	edge.RotateIntoFile("spare", filepath.Join(t.TempDir(), "none", "spare.key"))
 	mesh.IssueScheduled("spare", mesh.NewSecret().PublicKey(), 4*time.Second, edge)
+
 	ana := edge.SignIn("ana@example.com")
 	edge.Serves(ana, http.StatusOK)
 	mesh.In("eu-west").Serves(ana, http.StatusOK)
-	mesh.Eventually("the aggregator holds decisions of both", func() bool {
+	mesh.Eventually("the aggregator has decisions from both nodes", func() bool {
 		nodes := map[string]bool{}
 		for _, r := range mesh.Records(&iapmeshv1.QueryRequest{User: ana.Subject, Kind: "decision",
 			Route: "echo"}) {
-			node, _, _ := cut(r.Id)
+			node, _, _ := splitRecordID(r.Id)
 			nodes[node] = true
 		}
 		return len(nodes) == 2
 	})
+
 	others := map[string][]byte{"administrator's key": pemBytes(t, mesh.Profile().Key)}
 	provisioning, err := keyring.ParseSecret(strings.TrimSpace(mesh.BootstrapKey()))
 	if err != nil {
@@ -398,55 +422,60 @@ func TestAStolenDataDirectoryIsWorthNothing(t *testing.T) {
 	others["provisioning key"] = []byte(provisioning.String())[len("iapk_")+17:]
 	others["provisioning key's seed"] = provisioning.PrivateKey().Seed()
 
-	mesh.Eventually("a secret waits at the rotator", func() bool {
+	mesh.Eventually("the rotator has stored the secret of a pending rotation", func() bool {
 		waiting, err := filepath.Glob(filepath.Join(edge.DataDir(), "rotate", "*.sealed"))
 		return err == nil && len(waiting) > 0
 	})
+
 	edge.Stop()
 	mesh.OutlastSilence()
-	proxy := rob(t, edge)
+	proxy := stealDataDir(t, edge)
 	r, err := proxy.replicaIn(proxy.config.DataDir, proxy.sealer)
 	if err != nil {
 		t.Fatal(err)
 	}
 	proxy.wantState(r)
 	if err := r.Close(); err != nil {
-		t.Error(err)
+		t.Errorf("close the stolen replica: %v", err)
 	}
-	if err := proxy.greet(mesh.In("eu-west").API(), ed25519.NewKeyFromSeed(proxy.keys.Node)); err != nil {
-		t.Fatalf("with its true key, the node is not spoken to: this test shows nothing: %v", err)
+
+	if err := proxy.dialWithStolenCertificate(mesh.In("eu-west").API(), ed25519.NewKeyFromSeed(proxy.keys.Node)); err != nil {
+		t.Fatalf("connect with the stolen node's real key: got error %v, want success, or else the next check proves nothing",
+			err)
 	}
+
 	_, other, err := ed25519.GenerateKey(nil)
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := proxy.greet(mesh.In("eu-west").API(), other); err == nil ||
+	if err := proxy.dialWithStolenCertificate(mesh.In("eu-west").API(), other); err == nil ||
 		!strings.Contains(err.Error(), "tls:") {
-		t.Errorf("the certificate alone is enough: %v", err)
+		t.Errorf("connect with the stolen certificate and another key: got error %v, want a TLS error", err)
 	}
 
-	// One that was removed while it was away keeps that it was told.
+	// A node that was quarantined while it was off stores that fact in membership.json.
 	away := mesh.AddNode("away", "proxy")
 	away.Stop()
 	away.Quarantine()
 	away.Start()
-	mesh.Eventually("it is told", func() bool {
+	mesh.Eventually("the quarantined node has written membership.json", func() bool {
 		_, err := os.Stat(filepath.Join(away.DataDir(), "membership.json"))
 		return err == nil
 	})
 	away.Stop()
-	told := rob(t, away)
+	quarantined := stealDataDir(t, away)
 
-	// One that was recovered holds the engine of before, too.
+	// A control node that was recovered also keeps its Raft store from before the recovery.
 	mesh.In("eu-west").Stop()
 	if _, err := mesh.In("eu-west").Recover(); err != nil {
 		t.Fatal(err)
 	}
-	control := rob(t, mesh.In("eu-west"))
+	control := stealDataDir(t, mesh.In("eu-west"))
 	before, err := filepath.Glob(filepath.Join(control.config.DataDir, "raft.before-recovery-*"))
 	if err != nil || len(before) != 1 {
-		t.Fatalf("what recover left: %v, %v", before, err)
+		t.Fatalf("Raft directories from before the recovery = %v (error: %v), want exactly one", before, err)
 	}
+
 	for _, dir := range []string{before[0], filepath.Join(control.config.DataDir, "raft")} {
 		engine, err := control.engineIn(dir, control.sealer)
 		if err != nil {
@@ -454,57 +483,61 @@ func TestAStolenDataDirectoryIsWorthNothing(t *testing.T) {
 		}
 		control.wantState(engine)
 		if err := engine.Close(); err != nil {
-			t.Error(err)
+			t.Errorf("close the stolen Raft store: %v", err)
 		}
 	}
 
 	common := []string{"node key", "first session key", "sealing key", "session key s-", "secret assert/edge/_/",
 		"secret gossip/ring", "secret proxies/handoff", "secret proxies/user-dev-client"}
-	proxy.has(append(common, "secret on its way", "seed of a secret on its way")...)
-	control.has(append(common, "secret control/ca-")...)
-	for _, s := range []*stolen{proxy, control, told} {
+	proxy.checkSearchesFor(append(common, "secret on its way", "seed of a secret on its way")...)
+	control.checkSearchesFor(append(common, "secret control/ca-")...)
+
+	for _, s := range []*stolenDir{proxy, control, quarantined} {
 		for name, secret := range others {
 			s.want(name, secret, secret)
 		}
-		for name, secret := range control.wanted { // neither holds the other's
+		for name, secret := range control.wanted { // the other directories must not contain the control node's secrets either
 			if s != control {
 				s.want("the control node's "+name, secret, control.material[name])
 			}
 		}
-		s.worthNothing()
+		s.checkNoSecretsReadable()
 	}
-	proxy.doesNotOpen(func(dir string, sealer *seal.Sealer) error {
+
+	proxy.checkCannotUnseal(func(dir string, sealer *seal.Sealer) error {
 		_,
 			err := proxy.replicaIn(dir, sealer)
 		return err
 	})
-	control.doesNotOpen(func(dir string, sealer *seal.Sealer) error {
+	control.checkCannotUnseal(func(dir string, sealer *seal.Sealer) error {
 		_,
 			err := control.raftIn(dir, sealer)
 		return err
 	})
 	if _, err := control.engineIn(filepath.Join(control.dir, filepath.Base(before[0])),
-		thiefIn(t, filepath.Join(t.TempDir(), "own"))); err == nil {
-		t.Error("the state of before the recovery opens by another seal")
+		newThiefSeal(t, filepath.Join(t.TempDir(), "own"))); err == nil {
+		t.Error("the Raft store from before the recovery opened with the thief's seal, want an error")
 	}
+
 	for _, want := range []struct {
-		of   *stolen
+		of   *stolenDir
 		file string
-	}{{proxy, "rotate/*.sealed"}, {told, "membership.json"}, {control,
+	}{{proxy, "rotate/*.sealed"}, {quarantined, "membership.json"}, {control,
 		"raft.before-recovery-*/wal/*.wal"}, {control, "raft/wal/*.wal"}} {
 		if !slices.ContainsFunc(slices.Collect(maps.Keys(want.of.loot)),
 			func(name string) bool { ok, err := path.Match(want.file, name); return ok && err == nil }) {
-			t.Errorf("%s was not searched: none was there", want.file)
+			t.Errorf("no stolen file matches %s, so that kind of file was not searched", want.file)
 		}
 	}
 
-	// What is said to lie in the open does: the audit log of decisions, and who the node is.
-	for _, s := range []*stolen{proxy, control} {
+	// The data that SECURITY.md lists as unencrypted must be readable: the audit log of decisions, and the
+	// node's identity.
+	for _, s := range []*stolenDir{proxy, control} {
 		if !bytes.Contains(s.loot.of(auditLog), []byte(ana.Subject)) {
-			t.Error("the audit log does not hold who asked: SECURITY.md says that it does, and this search proves nothing")
+			t.Error("the stolen audit log does not contain the user's subject, although SECURITY.md says that it does, so the search proves nothing")
 		}
 		if !bytes.Contains(s.loot.of(public), []byte(s.public.NodeID)) {
-			t.Error("node.json does not hold the node's id")
+			t.Error("the public files do not contain the node's ID, want it in node.json")
 		}
 	}
 }
@@ -513,7 +546,7 @@ func pemBytes(t *testing.T, text string) []byte {
 	t.Helper()
 	block, _ := pem.Decode([]byte(text))
 	if block == nil {
-		t.Fatal("no PEM")
+		t.Fatal("the key is not in PEM format")
 	}
 	return block.Bytes[len(block.Bytes)-ed25519.SeedSize:] // PKCS #8 ends with the seed
 }

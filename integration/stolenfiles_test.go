@@ -15,47 +15,47 @@ import (
 	"testing"
 )
 
-// content is what a file of a data directory holds, for whoever has not the seal.
-type content int
+// fileExposure classifies what a file in a data directory reveals to someone who does not have the seal.
+type fileExposure int
 
 const (
-	sealed   content = iota // nothing can be read
-	public                  // what any peer is told as well
-	auditLog                // the decisions of this node, or of those that ship to it
-	empty                   // a lock
+	sealed   fileExposure = iota // nothing can be read
+	public                       // information that any peer is also given
+	auditLog                     // the decisions of this node, or of the nodes that ship their records to it
+	empty                        // a lock file
 )
 
-// dataDirectory is every file that a data directory may hold. SECURITY.md says the same in words. A file that
-// is new belongs here, with a thought about what it gives away. What recover leaves of an engine is what the
-// engine was.
-func dataDirectory() map[string]content {
-	out := map[string]content{
-		"seal.json":                  public, // the key providers' URLs, and what only they open
+// dataDirectory lists every file that a data directory may contain, with what it reveals. SECURITY.md
+// describes the same in prose. Add each new kind of file here, after considering what it gives away. The
+// Raft directory that `recover` sets aside has the same files as the current one.
+func dataDirectory() map[string]fileExposure {
+	out := map[string]fileExposure{
+		"seal.json":                  public, // the key providers' URLs, and data that only they can decrypt
 		"node.json":                  public,
 		"clock.json":                 public, // the time when the node last ran
-		"disk-space.json":            public, // how much room the disks had
+		"disk-space.json":            public, // how much free space the disks had
 		"freshness.json":             public, // when the view was last known to be fresh
 		"membership.json":            public, // that the node was removed while it was away, and why
 		"rollout-revision":           public, // which version of its deployment last reached the mesh
 		"keys.sealed":                sealed,
-		"denials.sealed":             sealed, // what administrators refuse that the mesh has not committed
+		"denials.sealed":             sealed, // administrators' denials that the mesh has not committed yet
 		"denial-sources.sealed":      sealed, // the addresses from which those denials were sent
 		"session-keys/*.key":         sealed,
 		"outbox/*.sealed":            sealed,
-		"rotate/*.sealed":            sealed, // but for its name: which key a secret is to succeed
+		"rotate/*.sealed":            sealed, // except for its name, which shows which key is being rotated
 		"raft/store.key":             sealed,
 		"raft/applied":               sealed,
 		"raft/wal/*.wal":             sealed,
 		"raft/wal/wal-meta.db":       sealed,
 		"raft/snapshots/*/state.bin": sealed,
 		"raft/snapshots/*/meta.json": public, // index, term, and who is a member
-		"raft/catch-up":              public, // an index of the log
+		"raft/catch-up":              public, // a Raft log index
 		"raft/lock":                  empty,
 		"replica/state":              sealed,
 		"replica/lock":               empty,
 		"spool/*.segment":            auditLog,
-		"spool/spare":                auditLog, // a segment that was shipped: its room is used again
-		"spool/acks":                 public,   // how far it is shipped
+		"spool/spare":                auditLog, // a shipped segment whose space will be reused
+		"spool/acks":                 public,   // how far the log has been shipped
 		"spool/clean":                public,
 		"spool/owner":                public,
 		"spool/lock":                 empty,
@@ -79,7 +79,7 @@ func dataDirectory() map[string]content {
 // that are allocated in advance are cut off.
 type stolenFiles map[string][]byte
 
-// preallocated is above the size of every file that is sealed as a whole, and below that of a log's.
+// preallocated is larger than any file that is sealed as a whole, and smaller than a preallocated log file.
 const preallocated = 1 << 20
 
 func stealFiles(t *testing.T, dir string) stolenFiles {
@@ -97,15 +97,17 @@ func stealFiles(t *testing.T, dir string) stolenFiles {
 		if err != nil {
 			return err
 		}
+
 		rel = filepath.ToSlash(rel)
 		kind, ok := kindOf(table, rel)
 		if !ok {
-			t.Errorf("%s: no file that is known: say in dataDirectory, and in SECURITY.md, what it holds", rel)
+			t.Errorf("unknown file %s in the data directory; describe what it contains in dataDirectory and in SECURITY.md",
+				rel)
 		}
 		if kind == empty && len(data) > 0 {
-			t.Errorf("%s: a lock holds %d bytes", rel, len(data))
+			t.Errorf("the lock file %s has %d bytes, want it empty", rel, len(data))
 		}
-		if len(data) > preallocated { // a log's room; what is sealed may end in zeros
+		if len(data) > preallocated { // trim only preallocated logs, because a sealed file may really end in zeros
 			data = bytes.TrimRight(data, "\x00")
 		}
 		out[rel] = data
@@ -117,7 +119,7 @@ func stealFiles(t *testing.T, dir string) stolenFiles {
 	return out
 }
 
-func kindOf(table map[string]content, name string) (content, bool) {
+func kindOf(table map[string]fileExposure, name string) (fileExposure, bool) {
 	for pattern, kind := range table {
 		if ok, err := path.Match(pattern, name); ok && err == nil {
 			return kind, true
@@ -126,8 +128,8 @@ func kindOf(table map[string]content, name string) (content, bool) {
 	return 0, false
 }
 
-// of is all files of one kind.
-func (l stolenFiles) of(kind content) []byte {
+// of returns the concatenated contents of all files of one kind.
+func (l stolenFiles) of(kind fileExposure) []byte {
 	var all []byte
 	for name, data := range l {
 		if k, _ := kindOf(dataDirectory(), name); k == kind {
@@ -137,10 +139,10 @@ func (l stolenFiles) of(kind content) []byte {
 	return all
 }
 
-// holds reports in which encoding data holds a secret; empty: in none. base64 is looked for at each of the
-// three places that the secret may begin at, so that it is found within a larger structure (PEM, JSON, DER in
-// either), and across lines.
-func holds(data, secret []byte) string {
+// findEncoded returns the encoding in which data contains a secret, or "" if it does not. It tries base64
+// at each of the three possible alignments, so that it finds the secret inside a larger structure, such as
+// PEM, JSON, or DER within either, and across line breaks.
+func findEncoded(data, secret []byte) string {
 	if bytes.Contains(data, secret) {
 		return "raw"
 	}
@@ -148,6 +150,7 @@ func holds(data, secret []byte) string {
 	if bytes.Contains(data, []byte(lower)) || bytes.Contains(data, []byte(strings.ToUpper(lower))) {
 		return "hex"
 	}
+
 	joined := bytes.ReplaceAll(bytes.ReplaceAll(bytes.ReplaceAll(data, []byte("\r"), nil), []byte("\n"), nil),
 		[]byte(`\n`), nil)
 	for name, encoding := range map[string]*base64.Encoding{"base64": base64.RawStdEncoding,
@@ -164,7 +167,7 @@ func holds(data, secret []byte) string {
 	return ""
 }
 
-func TestASecretIsFoundInEachEncoding(t *testing.T) {
+func TestSecretSearchFindsEveryEncoding(t *testing.T) {
 	t.Parallel()
 	secret := []byte("\xfb\xff\x3f0123456789abcdef0123456789\xfb\xff\x3e")
 	for before := range 4 {
@@ -178,13 +181,13 @@ func TestASecretIsFoundInEachEncoding(t *testing.T) {
 			"PEM in JSON": strings.ReplaceAll(
 				string(pem.EncodeToMemory(&pem.Block{Type: "X", Bytes: bytes.Repeat(inside, 4)})), "\n", `\n`),
 		} {
-			if holds([]byte("..."+text+"..."), secret) == "" {
-				t.Errorf("%s after %d bytes: not found", name, before)
+			if findEncoded([]byte("..."+text+"..."), secret) == "" {
+				t.Errorf("the search does not find the secret encoded as %s at offset %d", name, before)
 			}
 			other := bytes.Clone(secret)
 			other[len(other)/2] ^= 1
-			if holds([]byte("..."+text+"..."), other) != "" {
-				t.Errorf("%s after %d bytes: found what is not there", name, before)
+			if findEncoded([]byte("..."+text+"..."), other) != "" {
+				t.Errorf("encoding %s at offset %d: the search finds a different secret, which is not in the data", name, before)
 			}
 		}
 	}

@@ -18,7 +18,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// membersYAML opens /admin only to the group, and tells the group to the application at /sse.
+// membersYAML defines the temporary group root, a route /admin that only its members can access, and a
+// route /sse that passes the group on to the application.
 func membersYAML(application string) string {
 	return `
 {kind: TemporaryGroup, name: root, requesters: [dev/engineering], approvers: [dev/finance], max: 2h}
@@ -30,12 +31,13 @@ func membersYAML(application string) string {
  upstreams: [{url: "` + application + `"}], allow: [{groups: [temporary/root]}, {authenticated: true}]}`
 }
 
-// approved has ana ask and bob approve, and returns the id of the request.
-func approved(ana, bob asker, duration string) string {
+// requestAndApprove has Ana request the group root and Bob approve the request. It returns the request's
+// ID.
+func requestAndApprove(ana, bob portalUser, duration string) string {
 	ana.t.Helper()
 	form := ana.at.URL(nodetest.SignInHost, "/.iapmesh/access/root")
-	request := ana.posts(form, "reason=full+disk&duration="+duration).is(http.StatusOK).Request.URL
-	bob.posts(request.String(), "answer=approve").is(http.StatusOK)
+	request := ana.posts(form, "reason=full+disk&duration="+duration).expect(http.StatusOK).Request.URL
+	bob.posts(request.String(), "answer=approve").expect(http.StatusOK)
 	return path.Base(request.Path)
 }
 
@@ -45,57 +47,61 @@ func awaitAdmin(mesh *nodetest.Mesh, s *nodetest.Session, at *nodetest.Region, s
 	})
 }
 
-func TestAMembershipEndsOnTimeInARegionThatIsCutOff(t *testing.T) {
+func TestTemporaryMembershipExpiresOnTimeInCutOffRegion(t *testing.T) {
 	t.Parallel()
 	application := httptest.NewServer(app.NewEcho(app.Config{}))
 	t.Cleanup(application.Close)
 	mesh := nodetest.StartWithConsole(t, "eu-west")
 	edge := mesh.AddNode("edge", "proxy")
 	mesh.Apply(membersYAML(application.URL))
-	ana, bob := newAsker(t, mesh, "ana@example.com"), newAsker(t, mesh, "bob@example.com")
-	there := edge.SignIn("ana@example.com")
-	awaitAdmin(mesh, there, edge, http.StatusForbidden)
+	ana, bob := newPortalUser(t, mesh, "ana@example.com"), newPortalUser(t, mesh, "bob@example.com")
+	edgeSession := edge.SignIn("ana@example.com")
+	awaitAdmin(mesh, edgeSession, edge, http.StatusForbidden)
 
-	// An owner ends the first one at the console.
-	id := approved(ana, bob, "1h")
-	awaitAdmin(mesh, there, edge, http.StatusOK)
-	stream, sessions := edge.Stream(there), ana.at.Console("/sessions")
-	ana.atConsole("ana@example.com")
-	ana.opens(ana.at.Console("/access/requests")).is(http.StatusOK, "temporary/root", "full disk", "approved by bob@example.com", id)
-	ana.opens(ana.at.Console("/access/user?q=ana@example.com")).is(http.StatusOK, "temporary/root")
-	ana.posts(sessions, "do=end-membership&value="+id, "Origin", ana.at.Console("")).is(http.StatusOK)
+	// An owner ends the first membership in the console.
+	id := requestAndApprove(ana, bob, "1h")
+	awaitAdmin(mesh, edgeSession, edge, http.StatusOK)
+	stream, sessions := edge.Stream(edgeSession), ana.at.Console("/sessions")
+	ana.signInToConsole("ana@example.com")
+	ana.opens(ana.at.Console("/access/requests")).expect(http.StatusOK, "temporary/root", "full disk", "approved by bob@example.com", id)
+	ana.opens(ana.at.Console("/access/user?q=ana@example.com")).expect(http.StatusOK, "temporary/root")
+	ana.posts(sessions, "do=end-membership&value="+id, "Origin", ana.at.Console("")).expect(http.StatusOK)
 	<-stream
-	awaitAdmin(mesh, there, edge, http.StatusForbidden)
+	awaitAdmin(mesh, edgeSession, edge, http.StatusForbidden)
 
-	id = approved(ana, bob, "5m")
-	awaitAdmin(mesh, there, edge, http.StatusOK)
-	stream = edge.Stream(there)
-	mesh.Eventually("a decision names the request", func() bool {
+	id = requestAndApprove(ana, bob, "5m")
+	awaitAdmin(mesh, edgeSession, edge, http.StatusOK)
+	stream = edge.Stream(edgeSession)
+
+	mesh.Eventually("an audit record of a decision names the access request", func() bool {
 		return slices.ContainsFunc(mesh.Records(&iapmeshv1.QueryRequest{Route: "events"}), func(r *iapmeshv1.QueryResponse) bool {
 			record, _ := audit.Decode(r.Record)
 			return record.Detail["access_requests"] == id
 		})
 	})
+
 	mesh.Cut("edge")
 	mesh.Drift(5 * time.Minute)
 	edge.Sweep()
 	<-stream
-	awaitAdmin(mesh, there, edge, http.StatusForbidden)
+	awaitAdmin(mesh, edgeSession, edge, http.StatusForbidden)
 }
 
-// No other node has seen the withdrawal, and no revocation is lost with it: only the audit log knows.
-func TestALostWithdrawalDoesNotBringAMembershipBack(t *testing.T) {
+// The commit that withdraws a membership is lost. No other node has seen it and no revocation is lost with
+// it, so only the audit log knows of the withdrawal.
+func TestLostWithdrawalDoesNotRestoreMembership(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	archive, away := mesh.In("eu-west"), mesh.In("ap-south")
 	mesh.Apply(membersYAML("http://127.0.0.1:1"))
 	ana := archive.SignIn("ana@example.com")
-	id := approved(newAsker(t, mesh, "ana@example.com"), newAsker(t, mesh, "bob@example.com"), "1h")
+	id := requestAndApprove(newPortalUser(t, mesh, "ana@example.com"), newPortalUser(t, mesh, "bob@example.com"), "1h")
 	awaitAdmin(mesh, ana, away, http.StatusOK)
+
 	key := mesh.IssueKey("spare", nil)
 	commit := func(denials int, f profile.Func) {
 		mesh.Eventually("the audit log has the change", func() bool {
-			_ = mesh.Try(f) // it fails while nobody leads, and may fail if it is repeated
+			_ = mesh.Try(f) // fails while there is no leader, and may fail if it is repeated
 			return len(mesh.AuditLog(time.Now().Add(-time.Hour))) == denials
 		})
 	}
@@ -107,12 +113,15 @@ func TestALostWithdrawalDoesNotBringAMembershipBack(t *testing.T) {
 		_, err := iapmeshv1.NewKeyServiceClient(c).ResumeKey(ctx, &iapmeshv1.ResumeKeyRequest{Key: key.ID}, o...)
 		return err
 	}
-	forget(t, mesh.In("us-east"), archive, away, func() {
+
+	loseCommits(t, mesh.In("us-east"), archive, away, func() {
 		mesh.Eventually("there is a leader again", func() bool {
-			_ = mesh.Try(suspend) // it may be committed although it fails
+			_ = mesh.Try(suspend) // the call may be committed even if it returns an error
 			return mesh.Try(resume) == nil
 		})
-		// When a later denial is signed and stored, so is the withdrawal. It is undone, so that none is lost.
+		// Delete the membership. The key suspension further down is a later denial: once that is signed and
+		// stored in the audit log, so is the withdrawal. The suspension is then undone, so that no denial is
+		// lost.
 		mesh.Eventually("the membership is deleted", func() bool {
 			return mesh.Try(func(ctx context.Context, c grpc.ClientConnInterface, o ...grpc.CallOption) error {
 				_, err := iapmeshv1.NewMembershipServiceClient(c).DeleteMembership(ctx,
@@ -120,6 +129,7 @@ func TestALostWithdrawalDoesNotBringAMembershipBack(t *testing.T) {
 				return err
 			}) == nil
 		})
+
 		mesh.Eventually("the audit log has the withdrawal", func() bool {
 			return slices.ContainsFunc(mesh.Records(&iapmeshv1.QueryRequest{RequestId: id}), func(r *iapmeshv1.QueryResponse) bool {
 				record, _ := audit.Decode(r.Record)
@@ -128,9 +138,10 @@ func TestALostWithdrawalDoesNotBringAMembershipBack(t *testing.T) {
 		})
 		for _, r := range mesh.Records(&iapmeshv1.QueryRequest{RequestId: id, Kind: string(audit.KindAdmin)}) {
 			if record, _ := audit.Decode(r.Record); record.SourceIP != "127.0.0.1" {
-				t.Errorf("a step of the request lacks its source address: %+v", record)
+				t.Errorf("audit record of a step of the request = %+v, want the source address 127.0.0.1", record)
 			}
 		}
+
 		commit(1, suspend)
 		commit(0, resume)
 	})

@@ -24,14 +24,15 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// instrumented starts an application with OpenTelemetry's own handler and defaults. It answers with the
-// trace context that it got.
-func instrumented(t *testing.T, collector string) (url string) {
+// startTracedApp starts an application that uses OpenTelemetry's standard HTTP handler and defaults. It
+// responds with the trace context that it received.
+func startTracedApp(t *testing.T, collector string) (url string) {
 	t.Helper()
 	exporter, err := otlptracehttp.New(t.Context(), otlptracehttp.WithEndpointURL(collector))
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	app := httptest.NewServer(otelhttp.NewHandler(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		_, _ = io.WriteString(w, r.Header.Get("Traceparent")+r.Header.Get("Tracestate"))
 	}), "billing", otelhttp.WithTracerProvider(sdk.NewTracerProvider(sdk.WithSyncer(exporter))),
@@ -40,8 +41,8 @@ func instrumented(t *testing.T, collector string) (url string) {
 	return app.URL
 }
 
-// strangerGets sends a request without a session, and returns the body of the answer.
-func strangerGets(t *testing.T, mesh *nodetest.Mesh, at *nodetest.Region, h http.Header) string {
+// anonymousGet sends a request without a session, and returns the response body.
+func anonymousGet(t *testing.T, mesh *nodetest.Mesh, at *nodetest.Region, h http.Header) string {
 	t.Helper()
 	roots := x509.NewCertPool()
 	roots.AppendCertsFromPEM(mesh.CertPEM())
@@ -51,11 +52,13 @@ func strangerGets(t *testing.T, mesh *nodetest.Mesh, at *nodetest.Region, h http
 			return new(net.Dialer).DialContext(ctx, network, at.Config().Listen.Proxy)
 		},
 	}}
+
 	r, err := http.NewRequestWithContext(t.Context(), http.MethodGet, at.URL(nodetest.FinanceHost, "/shop"), nil)
 	if err != nil {
 		t.Fatal(err)
 	}
 	r.Header = h
+
 	var body []byte
 	mesh.Eventually("the application answers", func() bool {
 		res, err := client.Do(r)
@@ -69,21 +72,23 @@ func strangerGets(t *testing.T, mesh *nodetest.Mesh, at *nodetest.Region, h http
 	return string(body)
 }
 
-func TestATraceGoesThroughNodesAndApplication(t *testing.T) {
+func TestTraceSpansProxiesAndApplication(t *testing.T) {
 	t.Parallel()
 	var collector otlp.Collector
 	server := httptest.NewServer(&collector)
 	t.Cleanup(server.Close)
 	to := server.URL + "/v1/traces"
-	mesh := nodetest.Start(t, "eu-west") // it has tracing off
+	mesh := nodetest.Start(t, "eu-west") // tracing is off on this first node
 	near := mesh.AddNodeWith("ap-south", nodetest.NodeOptions{Tracing: tracing.Config{OTLP: to, SampleRatio: 1}})
 	far := mesh.AddNodeWith("us-east", nodetest.NodeOptions{Tracing: tracing.Config{OTLP: to}})
-	app := instrumented(t, to)
+
+	app := startTracedApp(t, to)
 	route := func(name, region, allow string) string {
 		return "---\nkind: Route\nname: " + name + "\nhosts: [" + nodetest.FinanceHost + "]\npath: /" + name +
 			"\nupstreams: [{url: " + app + ", region: " + region + "}]\nidentity_providers: [dev]\nallow: [{" +
 			allow + ": true}]\n"
 	}
+
 	mesh.Apply(mesh.Configuration() + route("near", near.Name, "authenticated") +
 		route("far", far.Name, "authenticated") + route("shop", far.Name, "anyone"))
 	ana := near.SignIn("ana@example.com")
@@ -106,18 +111,21 @@ func TestATraceGoesThroughNodesAndApplication(t *testing.T) {
 		res.Body.Close()
 		id := res.Header.Get("X-Request-Id")
 		span := find(path, func(s otlp.Span) bool { return s.Attributes["iapmesh.request_id"] == id && s.Parent == "" })
+
 		for _, n := range nodes {
 			if span.Resource["service.name"] != "iapmesh" || span.Resource["cloud.region"] != n.Name ||
 				span.Resource["service.instance.id"] != n.Config().Name || span.Attributes["http.route"] != path ||
 				span.Attributes["iapmesh.request_id"] != id || span.Attributes["iapmesh.decision"] != "allow" {
-				t.Errorf("%s: want the span of %s, got %v of %v", path, n.Name, span.Message, span.Resource)
+				t.Errorf("%s: want the span of the node %s, got the span %v with the resource %v",
+					path, n.Name, span.Message, span.Resource)
 			}
 			span = childOf(span)
 		}
 		if span.Attributes["url.path"] != path || span.Resource["service.name"] == "iapmesh" {
 			t.Errorf("%s: want the span of the application, got %v", path, span.Message)
 		}
-		mesh.Eventually("the audit record of each node has the trace", func() bool {
+
+		mesh.Eventually("each node's audit record has the trace ID", func() bool {
 			n := 0
 			for _, r := range mesh.Records(&iapmeshv1.QueryRequest{RequestId: id, Kind: "decision"}) {
 				if scenario.Decode(t, r).TraceID == span.Trace {
@@ -128,13 +136,14 @@ func TestATraceGoesThroughNodesAndApplication(t *testing.T) {
 		})
 	}
 
-	// A node with tracing off passes on what a stranger says. The next node must not take it for that node's.
-	const theirs = "4bf92f3577b34da6a3ce929d0e0e4736"
-	hostile := http.Header{"Traceparent": {"00-" + theirs + "-00f067aa0ba902b7-01"}, "Tracestate": {"a=1"},
+	// A node with tracing off forwards an anonymous client's trace headers. The next node must not trust them
+	// as if they came from that node.
+	const clientTraceID = "4bf92f3577b34da6a3ce929d0e0e4736"
+	hostile := http.Header{"Traceparent": {"00-" + clientTraceID + "-00f067aa0ba902b7-01"}, "Tracestate": {"a=1"},
 		"X-Iapmesh-Relay": {"x", "traces"}}
-	if got := strangerGets(t, mesh, mesh.In("eu-west"), hostile); strings.Contains(got, theirs) ||
+	if got := anonymousGet(t, mesh, mesh.In("eu-west"), hostile); strings.Contains(got, clientTraceID) ||
 		!regexp.MustCompile(`^00-.{49}-0[02]$`).MatchString(got) {
-		t.Errorf("the application got %q, want a new trace that is not sampled", got)
+		t.Errorf("trace context at the application = %q, want a new trace that is not sampled", got)
 	}
 
 	server.Close()

@@ -21,9 +21,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// A region's own aggregator loses its disk. The one of another region has copied its records, and takes those
-// of its proxy. The first one gets all of them back.
-func TestNoRecordIsLostWithTheDiskOfAnAggregator(t *testing.T) {
+// A region's aggregator loses its disk. The aggregator of another region has copied its records, and takes
+// over receiving the records of its proxy. The first aggregator then gets all of them back.
+func TestAuditRecordsSurviveLossOfAggregatorDisk(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	key := mesh.IssueKey("aggregators", func(r *iapmeshv1.IssueKeyRequest) {
@@ -35,6 +35,7 @@ func TestNoRecordIsLostWithTheDiskOfAnAggregator(t *testing.T) {
 	proxy := mesh.AddNodeWith("px", nodetest.NodeOptions{Region: "us-east"})
 	ana := far.SignIn("ana@example.com")
 	query := &iapmeshv1.QueryRequest{From: timestamppb.Now(), Node: proxy.NodeID(), Newest: true, Limit: 100}
+
 	hasEachDecision := func(aggregator *nodetest.Region) (copies uint64) {
 		t.Helper()
 		mesh.Eventually(aggregator.Name+" has each decision", func() bool {
@@ -44,35 +45,40 @@ func TestNoRecordIsLostWithTheDiskOfAnAggregator(t *testing.T) {
 					allowed, copies = append(allowed, record.RequestID), r.CopiedMatches
 				}
 			}
-			return readBack(ana.Answers(proxy), allowed)
+			return auditMatchesRequests(ana.Answers(proxy), allowed)
 		})
 		return copies
 	}
+
 	proxy.Serves(ana, http.StatusOK)
 	hasEachDecision(far)
+
 	near.Stop()
 	if err := os.RemoveAll(filepath.Join(near.DataDir(), node.CollectDir)); err != nil {
 		t.Fatal(err)
 	}
 	proxy.Serves(ana, http.StatusOK)
 	hasEachDecision(far)
+
 	proxy.Stop()
 	near.Start()
 	near.AwaitReady()
 	if hasEachDecision(near) == 0 {
-		t.Error("none of its records counts as a copy")
+		t.Error("the recovered aggregator reports no copied records, want its records marked as copies")
 	}
 
 	near.Stop()
 	if err := listRangesAs(t.Context(), near.DataDir(), far.Node()); err != nil {
-		t.Errorf("an aggregator asks for copies: %v", err)
+		t.Errorf("ListRanges by an aggregator: got error %v, want success", err)
 	}
+
 	mesh.Drift(time.Minute)
-	mesh.Eventually("status says that records have one copy", func() bool {
+	mesh.Eventually("the mesh's status warns that records have only one copy", func() bool {
 		return slices.ContainsFunc(mesh.Status().Warnings, func(w *iapmeshv1.Warning) bool {
 			return w.Kind == iapmeshv1.WarningKind_WARNING_KIND_AUDIT_COPIES && strings.HasSuffix(w.Text, "is down")
 		})
 	})
+
 	mesh.RevokeNodeWithoutWaiting(near.Config().Name)
 	for _, r := range []*nodetest.Region{proxy, near} {
 		mesh.Eventually(r.Name+" gets no copies", func() bool {
@@ -82,55 +88,60 @@ func TestNoRecordIsLostWithTheDiskOfAnAggregator(t *testing.T) {
 	}
 }
 
-// A proxy's virtual machine is copied: the first of the two serves, the second takes its place when it has
-// ended, and each decision of both is recorded once.
-func TestOneOfTwoMachinesWithOneIdentityServes(t *testing.T) {
+// A proxy's virtual machine is cloned. Only the original serves, the clone takes over when the original
+// stops, and each decision of both is recorded exactly once.
+func TestOnlyOneOfTwoClonedProxiesServes(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	first := mesh.AddNode("px", "proxy")
 	id := first.NodeID()
 	ana := mesh.In("eu-west").SignIn("ana@example.com")
 	since := time.Now()
+
 	first.Serves(ana, http.StatusOK)
 	first.Stop()
 	second := first.Copy("px-copy")
 	first.Start()
 	first.AwaitReady()
-	first.AwaitReport() // whichever reports first is the one that serves
+	first.AwaitReport() // the machine that reports first is the one that serves
+
 	second.Start()
-	mesh.Eventually("the second says why it serves nobody", func() bool {
+	mesh.Eventually("the clone reports that another process is running as this node", func() bool {
 		return strings.Contains(second.Unready(), "another process is running as this node, at 127.0.0.1 since ")
 	})
 	if resp, err := ana.Try(second, nodetest.EchoHost, "/whoami"); err != nil ||
 		resp.StatusCode != http.StatusServiceUnavailable {
-		t.Errorf("the second answers %v, %v", resp, err)
+		t.Errorf("request to the clone: got response %v and error %v, want 503", resp, err)
 	}
 	first.Serves(ana, http.StatusOK)
-	mesh.Eventually("status names it", func() bool {
+
+	mesh.Eventually("the mesh's status warns that the node is running twice", func() bool {
 		return slices.ContainsFunc(mesh.Status().Warnings, func(a *iapmeshv1.Warning) bool {
 			return a.Kind == iapmeshv1.WarningKind_WARNING_KIND_COPY && a.Subject == id &&
 				strings.HasPrefix(a.Text, "node px-1 is running twice: at 127.0.0.1")
 		})
 	})
+
 	first.Stop()
 	second.AwaitReady()
 	second.Serves(ana, http.StatusOK)
-	mesh.Eventually("the aggregator has each decision of both", func() bool {
+
+	mesh.Eventually("the aggregator has every decision of both machines", func() bool {
 		var allowed []string
 		for _, r := range mesh.Records(&iapmeshv1.QueryRequest{From: timestamppb.New(since), Node: id}) {
 			if record := scenario.Decode(t, r); record.Kind == audit.KindDecision && record.Decision == audit.Allow {
 				allowed = append(allowed, record.RequestID)
 			}
 		}
-		return readBack(slices.Concat(ana.Answers(first), ana.Answers(second)), allowed)
+		return auditMatchesRequests(slices.Concat(ana.Answers(first), ana.Answers(second)), allowed)
 	})
 }
 
-// The leader's machine is copied: the copy must not vote in the other one's name, and takes no part as long
-// as that one lives.
-func TestACopyOfAControlNodeDoesNotVote(t *testing.T) {
+// The leader's machine is cloned. The clone must not vote under the original's identity, and stays out of
+// Raft while the original is running.
+func TestClonedControlNodeDoesNotVote(t *testing.T) {
 	t.Parallel()
-	tier.LongWithoutRace(t) // a control node gets another address: see nodetest.RaceDetector
+	tier.LongWithoutRace(t) // a control node changes its address; see nodetest.RaceDetector
 
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	first := mesh.Follower()
@@ -138,43 +149,47 @@ func TestACopyOfAControlNodeDoesNotVote(t *testing.T) {
 	second := first.Copy("copy")
 	first.Start()
 	first.AwaitReady()
-	mesh.Eventually("it leads", func() bool {
+
+	mesh.Eventually("the original node is the leader", func() bool {
 		for _, n := range mesh.Status().Nodes {
 			if n.Leader && n.Node.Name == first.Config().Name {
 				return true
 			}
 		}
-		_, _ = mesh.TryTransferLeadership(first.Config().Name) // it fails until it votes again
+		_, _ = mesh.TryTransferLeadership(first.Config().Name) // fails until the node is a voter again
 		return false
 	})
 
-	// A follower that has not heard the new leader yet would tell the copy only that its log is too short, and
-	// the copy would end. Once a change is in force everywhere, all have heard the leader.
+	// A follower that has not heard from the new leader yet would tell the clone only that its log is too
+	// short, and the clone would exit. Once a change is in force everywhere, every node has heard from the
+	// leader.
 	mesh.Revoke(mesh.In("eu-west").SignIn("bob@example.com"))
 
 	second.Start()
-	mesh.Eventually("the second says why it serves nobody", func() bool {
+	mesh.Eventually("the clone reports that another process is running as this node", func() bool {
 		return strings.Contains(second.Unready(), "another process is running as this node, at ")
 	})
 	if !second.Running() {
-		t.Errorf("it has taken part in elections, and had to end: %v", second.AwaitEnd())
+		t.Errorf("the clone exited with %v, want it to keep running without taking part in elections", second.AwaitEnd())
 	}
 	ana := mesh.In("eu-west").SignIn("ana@example.com")
 	first.Serves(ana, http.StatusOK)
 }
 
-func TestAnAggregatorExportsWhatItStores(t *testing.T) {
+func TestAggregatorExportsStoredRecordsToFile(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	eu := mesh.In("eu-west")
 	ana := eu.SignIn("ana@example.com")
+
 	eu.Stop()
 	path := filepath.Join(t.TempDir(), "audit.jsonl")
 	eu.Configure(func(c *node.Config) { c.Audit.Export = []export.Config{{Name: "siem", File: path}} })
 	eu.Start()
 	eu.AwaitReady()
 	eu.Serves(ana, http.StatusOK)
-	mesh.Eventually("each allowed request is in the file, and the sign-in before the export began", func() bool {
+
+	mesh.Eventually("the export file has every allowed request, and the sign-in from before the export was configured", func() bool {
 		data, err := os.ReadFile(path)
 		if err != nil {
 			return false
@@ -194,6 +209,6 @@ func TestAnAggregatorExportsWhatItStores(t *testing.T) {
 				allowed = append(allowed, e.Record.RequestID)
 			}
 		}
-		return signedIn && readBack(ana.Answers(eu), allowed)
+		return signedIn && auditMatchesRequests(ana.Answers(eu), allowed)
 	})
 }

@@ -13,10 +13,10 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-// A full disk or a power cut can cut any file short. The node then starts and still refuses whom it refused
-// before, or it ends with an error that names the file. The mesh has one control node, so nobody else
-// remembers the revocation.
-func TestATruncatedFileIsRebuiltOrNamed(t *testing.T) {
+// A full disk or a power cut can truncate any file. The node must then either start and still refuse the
+// revoked user, or fail with an error that names the file. The mesh has one control node, so no other node
+// can supply the revocation.
+func TestTruncatedFileIsRebuiltOrNamedInError(t *testing.T) {
 	tier.LongWithoutRace(t)
 
 	t.Parallel()
@@ -25,6 +25,7 @@ func TestATruncatedFileIsRebuiltOrNamed(t *testing.T) {
 	ana := control.SignIn("ana@example.com")
 	mesh.Revoke(ana)
 	proxy.EventuallyRefuses(ana)
+
 	mesh.Cut("px") // so that a signed denial stays on the proxy's disk
 	if _, err := proxy.Deny(mesh.SignDenial(keyring.Denial{Kind: keyring.DenySubject,
 		Value: "okta/bob"})); err != nil {
@@ -46,15 +47,16 @@ func TestATruncatedFileIsRebuiltOrNamed(t *testing.T) {
 				if filepath.Ext(name) == ".wal" {
 					named = filepath.Dir(name) // raft-wal does not say which of its files is too short
 				}
+
 				err := node.TryStart()
 				switch {
 				case err == nil:
 					node.EventuallyRefuses(ana)
 					node.Stop()
 				case !strings.Contains(err.Error(), named):
-					t.Errorf("%s: the error does not name the file: %v", what, err)
+					t.Errorf("%s: the start failed with %v, want an error that names the file", what, err)
 				default:
-					t.Logf("%s: %v", what, err)
+					t.Logf("%s: the start failed with an error that names the file: %v", what, err)
 				}
 				putBack()
 			}
@@ -63,8 +65,8 @@ func TestATruncatedFileIsRebuiltOrNamed(t *testing.T) {
 	}
 }
 
-// filesOf returns the size of each file in a data directory that is not empty. Of the segments of an audit
-// log it takes the first: the others are of the same kind.
+// filesOf returns the size of each non-empty file in a data directory. It includes only the first segment
+// of each audit log, because the other segments are of the same kind.
 func filesOf(t *testing.T, dir string) map[string]int64 {
 	t.Helper()
 	sizes, segments := map[string]int64{}, map[string]bool{}

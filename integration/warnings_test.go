@@ -19,16 +19,17 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// awaitWarnings waits until the status has exactly these warnings, each given as its kind, a space and a part
-// of its text.
+// awaitWarnings waits until the mesh's status has exactly these warnings, in order. Each is written as its
+// kind, a space, and a part of its text.
 func awaitWarnings(t *testing.T, mesh *nodetest.Mesh, want ...string) {
 	t.Helper()
 	var got []*iapmeshv1.Warning
 	defer func() {
 		if t.Failed() {
-			t.Logf("the warnings: %v", got)
+			t.Logf("last warnings in the mesh's status: %v", got)
 		}
 	}()
+
 	mesh.Eventually("the warnings are "+strings.Join(want, "; "), func() bool {
 		status, err := mesh.TryStatus()
 		got = status.GetWarnings()
@@ -39,10 +40,11 @@ func awaitWarnings(t *testing.T, mesh *nodetest.Mesh, want ...string) {
 	})
 }
 
-func TestADeadRegionIsAWarningAndAMetric(t *testing.T) {
+func TestDeadRegionCausesWarningsAndMetrics(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	awaitWarnings(t, mesh)
+
 	dead := mesh.Follower(mesh.In("eu-west"))
 	dead.Stop()
 	mesh.OutlastSilence()
@@ -53,18 +55,19 @@ func TestADeadRegionIsAWarningAndAMetric(t *testing.T) {
 	} {
 		mesh.Eventually(series, func() bool { return strings.Contains(mesh.Leader().Metrics(), series) })
 	}
+
 	dead.Start()
 	awaitWarnings(t, mesh)
 }
 
-func TestWarningsAboutTheCertificatesOfHosts(t *testing.T) {
+func TestMissingOrExpiringHostCertificateCausesWarning(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	other := strings.Replace(mesh.Configuration(), nodetest.FinanceHost, "other.localhost", 1)
 	mesh.Apply(other)
 	awaitWarnings(t, mesh, "certificate_missing on eu-west-1, no certificate covers other.localhost: browsers get")
 	mesh.Apply(strings.Replace(other, "jwks_max_age: 1s", "jwks_max_age: 1s\ntrusted_proxies: [192.0.2.0/24]", 1))
-	awaitWarnings(t, mesh) // a load balancer shows its own certificates
+	awaitWarnings(t, mesh) // no warning, because a trusted load balancer presents its own certificates
 
 	files := mesh.In("eu-west").Config().TLS.Certificates[0]
 	mesh.Apply(mesh.Configuration())
@@ -74,6 +77,7 @@ func TestWarningsAboutTheCertificatesOfHosts(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	der, err := x509.CreateCertificate(rand.Reader, leaf, leaf, old.Leaf.PublicKey, old.PrivateKey)
 	if err != nil {
 		t.Fatal(err)
@@ -85,7 +89,7 @@ func TestWarningsAboutTheCertificatesOfHosts(t *testing.T) {
 	awaitWarnings(t, mesh, "certificate_expires "+files.CertFile+") expires at ")
 }
 
-func TestSignInsWithAWrongSecretAreAWarning(t *testing.T) {
+func TestWrongClientSecretCausesSignInWarning(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	setSecret := func(value string) {
@@ -96,13 +100,15 @@ func TestSignInsWithAWrongSecretAreAWarning(t *testing.T) {
 		}); err != nil {
 			t.Fatal(err)
 		}
-		mesh.Apply(mesh.Configuration()) // it waits until the node has the secret
+		mesh.Apply(mesh.Configuration()) // Apply waits until the node has the secret
 	}
+
 	setSecret("not the right one")
 	for range 3 {
 		_ = mesh.In("eu-west").TrySignIn("ana@example.com")
 	}
 	awaitWarnings(t, mesh, "sign_in with the client secret stored as dev-client (invalid_client)")
+
 	setSecret(nodetest.ClientSecret)
 	awaitWarnings(t, mesh)
 }

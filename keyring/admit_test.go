@@ -13,7 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-func facts(change func(f *keyring.JoinFacts)) keyring.JoinFacts {
+func joinFacts(change func(f *keyring.JoinFacts)) keyring.JoinFacts {
 	f := keyring.JoinFacts{
 		Now: now, Node: "n-1", Name: "edge-1", Roles: []keyring.Role{keyring.RoleProxy}, Region: "eu-west",
 		SourceIP: netip.MustParseAddr("10.1.2.3"),
@@ -24,33 +24,36 @@ func facts(change func(f *keyring.JoinFacts)) keyring.JoinFacts {
 	return f
 }
 
-func TestAJoinConsumesAUse(t *testing.T) {
+func TestAdmitJoinConsumesOneUse(t *testing.T) {
 	t.Parallel()
 	k := issued(t, func(r *keyring.KeyRequest) { r.MaxUses = ptr(uint32(2)) })
-	once, err := keyring.AdmitJoin(k, facts(nil))
+
+	once, err := keyring.AdmitJoin(k, joinFacts(nil))
 	if err != nil {
 		t.Fatal(err)
 	}
 	if diff := cmp.Diff([]keyring.Use{{Node: "n-1", Name: "edge-1", At: now}}, once.RecentUses); diff != "" ||
 		once.Uses != 1 || once.State != keyring.KeyActive {
-		t.Errorf("after one of two uses: %+v", once)
+		t.Errorf("key after one of two uses = %+v, want active, with one use recorded for n-1", once)
 	}
-	twice, err := keyring.AdmitJoin(once, facts(nil))
+
+	twice, err := keyring.AdmitJoin(once, joinFacts(nil))
 	if err != nil || twice.Uses != 2 || twice.State != keyring.KeyExhausted {
-		t.Errorf("after two of two uses: %+v, %v", twice, err)
+		t.Errorf("key after two of two uses = %+v (error: %v), want exhausted with 2 uses", twice, err)
 	}
+
 	if k.Uses != 0 || len(k.RecentUses) != 0 || len(once.RecentUses) != 1 {
-		t.Error("a state that went in was changed")
+		t.Error("AdmitJoin modified its input key, want it unchanged")
 	}
 }
 
-func TestAdmitJoinNamesTheRuleThatRefuses(t *testing.T) {
+func TestAdmitJoinErrorNamesViolatedRule(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		key      func(r *keyring.KeyRequest)
 		state    func(k *keyring.Key)
 		join     func(f *keyring.JoinFacts)
-		kind     fault.Kind // Internal: admitted
+		kind     fault.Kind // the zero value, Internal, means that the join is admitted
 		wantText string
 	}{
 		"all holds": {},
@@ -122,16 +125,18 @@ func TestAdmitJoinNamesTheRuleThatRefuses(t *testing.T) {
 			if tc.state != nil {
 				tc.state(&k)
 			}
-			after, err := keyring.AdmitJoin(k, facts(tc.join))
+
+			after, err := keyring.AdmitJoin(k, joinFacts(tc.join))
 			if tc.wantText == "" {
 				if err != nil || after.Uses != k.Uses+1 {
-					t.Errorf("refused: %v", err)
+					t.Errorf("AdmitJoin: got error %v, want the join admitted and counted as a use", err)
 				}
 				return
 			}
+
 			wantRefusal(t, err, tc.kind, tc.wantText)
 			if diff := cmp.Diff(k, after, cmpopts.EquateComparable(netip.Prefix{})); diff != "" {
-				t.Errorf("a refusal changed the key: %s", diff)
+				t.Errorf("a refused join changed the key (-before +after):\n%s", diff)
 			}
 		})
 	}
@@ -151,36 +156,41 @@ func from(ip string) func(f *keyring.JoinFacts) {
 
 func TestExhaustedErrorNamesNodeAndTime(t *testing.T) {
 	t.Parallel()
-	k, err := keyring.AdmitJoin(issued(t, nil), facts(nil))
+	k, err := keyring.AdmitJoin(issued(t, nil), joinFacts(nil))
 	if err != nil {
 		t.Fatal(err)
 	}
-	_, err = keyring.AdmitJoin(k, facts(func(f *keyring.JoinFacts) { f.Now = now.Add(time.Hour) }))
+
+	_, err = keyring.AdmitJoin(k, joinFacts(func(f *keyring.JoinFacts) { f.Now = now.Add(time.Hour) }))
 	wantRefusal(t, err, fault.Exhausted, "all its uses are taken: 1 of 1, the last one by n-1 (edge-1) at 2026-11-23T12:00:00Z")
 }
 
-func TestAnUnlimitedKeyRemembersItsLastUses(t *testing.T) {
+func TestUnlimitedKeyKeepsOnlyRecentUses(t *testing.T) {
 	t.Parallel()
 	k := issued(t, func(r *keyring.KeyRequest) { r.MaxUses = ptr(uint32(0)) })
+
 	for i := range 100 {
 		var err error
 		if k, err = keyring.AdmitJoin(k,
-			facts(func(f *keyring.JoinFacts) { f.Node = fmt.Sprint("n-", i) })); err != nil {
+			joinFacts(func(f *keyring.JoinFacts) { f.Node = fmt.Sprint("n-", i) })); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	if k.Uses != 100 || len(k.RecentUses) != keyring.MaxRecentUses || k.RecentUses[63].Node != "n-99" ||
 		k.RecentUses[0].Node != "n-36" {
-		t.Errorf("%d uses, remembers %d", k.Uses, len(k.RecentUses))
+		t.Errorf("key has %d uses and %d recent uses, want 100, and the last MaxRecentUses from n-36 to n-99",
+			k.Uses, len(k.RecentUses))
 	}
 }
 
 func TestUnconfirmedJoinReturnsKeyUse(t *testing.T) {
 	t.Parallel()
-	used, err := keyring.AdmitJoin(issued(t, nil), facts(nil))
+	used, err := keyring.AdmitJoin(issued(t, nil), joinFacts(nil))
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for name, tc := range map[string]struct {
 		state keyring.KeyState
 		at    time.Time
@@ -195,13 +205,15 @@ func TestUnconfirmedJoinReturnsKeyUse(t *testing.T) {
 		k.State = tc.state
 		if got := keyring.ReturnUse(k, "n-1", tc.at); got.State != tc.want || got.Uses != 0 ||
 			len(got.RecentUses) != 0 {
-			t.Errorf("%s: %s with %d uses, %v", name, got.State, got.Uses, got.RecentUses)
+			t.Errorf("%s: after ReturnUse, state = %s, uses = %d, recent uses = %v; want %v and no uses",
+				name, got.State, got.Uses, got.RecentUses, tc.want)
 		}
 	}
+
 	if len(used.RecentUses) != 1 {
-		t.Error("the key that went in was changed")
+		t.Error("ReturnUse modified its input key, want it unchanged")
 	}
 	if none := keyring.ReturnUse(issued(t, nil), "n-1", now); none.Uses != 0 || none.State != keyring.KeyActive {
-		t.Errorf("a use that never was is given back: %d", none.Uses)
+		t.Errorf("uses after ReturnUse on an unused key = %d, want 0 and the key still active", none.Uses)
 	}
 }

@@ -10,39 +10,40 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-func awaiting(t testing.TB) keyring.Key {
+func keyAwaitingApproval(t testing.TB) keyring.Key {
 	t.Helper()
 	return issued(t, func(r *keyring.KeyRequest) { r.NeedsApproval = true })
 }
 
-func TestAKeyThatAwaitsApprovalAdmitsNobody(t *testing.T) {
+func TestKeyAdmitsJoinsOnlyAfterApproval(t *testing.T) {
 	t.Parallel()
-	k := awaiting(t)
-	_, err := keyring.AdmitJoin(k, facts(nil))
+	k := keyAwaitingApproval(t)
+	_, err := keyring.AdmitJoin(k, joinFacts(nil))
 	wantRefusal(t, err, fault.Denied, "it awaits the approval of another administrator than ana")
 	_, err = keyring.ActivateKey(k, now)
 	wantRefusal(t, err, fault.Denied, "it awaits the approval of another administrator than ana")
+
 	pending := issued(t, func(r *keyring.KeyRequest) { r.Pending = true })
-	_, err = keyring.AdmitJoin(pending, facts(nil))
+	_, err = keyring.AdmitJoin(pending, joinFacts(nil))
 	wantRefusal(t, err, fault.Denied, "an operator has yet to activate it")
 
 	approved, predecessor, err := keyring.ApproveKey(k,
 		keyring.ApproveRequest{By: "ben", Now: now.Add(time.Hour)})
 	if err != nil || predecessor != nil {
-		t.Fatal(predecessor, err)
+		t.Fatalf("ApproveKey returned the predecessor %v and error %v, want neither", predecessor, err)
 	}
 	want := k
 	want.State, want.ApprovedBy, want.ApprovedAt = keyring.KeyActive, "ben", now.Add(time.Hour)
 	if diff := cmp.Diff(want, approved); diff != "" {
-		t.Error(diff)
+		t.Errorf("approved key (-want +got):\n%s", diff)
 	}
-	if _, err := keyring.AdmitJoin(approved, facts(nil)); err != nil {
-		t.Error(err)
+	if _, err := keyring.AdmitJoin(approved, joinFacts(nil)); err != nil {
+		t.Errorf("AdmitJoin with the approved key: got error %v, want success", err)
 	}
 }
 
-// Until the approval nothing happens to the predecessor; its grace counts from there.
-func TestASuccessorTakesOverWithItsApproval(t *testing.T) {
+// The predecessor is unchanged until the successor is approved. Its grace period starts at the approval.
+func TestSuccessorReplacesPredecessorOnApproval(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		grace time.Duration
@@ -58,15 +59,17 @@ func TestASuccessorTakesOverWithItsApproval(t *testing.T) {
 			t.Fatal(err)
 		}
 		if diff := cmp.Diff(k, same); diff != "" {
-			t.Errorf("%s: the predecessor changed before the approval: %s", name, diff)
+			t.Errorf("%s: the predecessor changed before the approval (-before +after):\n%s", name, diff)
 		}
 		if !next.AwaitsApproval() || next.Predecessor != k.ID {
-			t.Errorf("%s: successor %+v", name, next)
+			t.Errorf("%s: successor = %+v, want it awaiting approval and linked to its predecessor", name, next)
 		}
-		used, err := keyring.AdmitJoin(same, facts(nil)) // meanwhile it goes on
+
+		used, err := keyring.AdmitJoin(same, joinFacts(nil)) // the predecessor still admits joins meanwhile
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		later := now.Add(3 * time.Hour)
 		_, _, err = keyring.ApproveKey(next, keyring.ApproveRequest{Predecessor: &used, By: "ana", Now: later})
 		wantRefusal(t, err, fault.Denied, "another administrator")
@@ -77,16 +80,17 @@ func TestASuccessorTakesOverWithItsApproval(t *testing.T) {
 		}
 		if approved.State != keyring.KeyActive || old.State != tc.want || old.Successor != next.ID ||
 			old.GraceUntil != later.Add(tc.grace) || old.Uses != 1 {
-			t.Errorf("%s: %+v after %+v", name, approved, old)
+			t.Errorf("%s: approved key = %+v, predecessor = %+v; want the key active, and the predecessor replaced with its grace counted from the approval",
+				name, approved, old)
 		}
 		if used.Successor != "" {
-			t.Errorf("%s: the key that went in was changed", name)
+			t.Errorf("%s: ApproveKey modified its input predecessor, want it unchanged", name)
 		}
 	}
 }
 
-// What may have become of the predecessor while its successor waited: where it has no place to give up, the
-// approval is refused, and nobody's word brings a key in through the back door.
+// The predecessor's state may change while its successor awaits approval. If the predecessor can no longer
+// be rotated, the approval must be refused, so that it cannot activate a key that should not exist.
 func TestApprovalDependsOnPredecessorState(t *testing.T) {
 	t.Parallel()
 	k := issued(t, nil)
@@ -95,6 +99,7 @@ func TestApprovalDependsOnPredecessorState(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for _, state := range allKeyStates {
 		before := k
 		before.State = state
@@ -103,22 +108,26 @@ func TestApprovalDependsOnPredecessorState(t *testing.T) {
 		switch state {
 		case keyring.KeyActive, keyring.KeyExhausted, keyring.KeyExpired:
 			if err != nil || approved.State != keyring.KeyActive || old.State != keyring.KeyRetiring {
-				t.Errorf("%s: %+v, %v", state, old, err)
+				t.Errorf("predecessor in state %s: after ApproveKey it is %+v (error: %v), want it retiring and the successor active",
+					state, old, err)
 			}
 		default:
 			wantRefusal(t, err, fault.Conflict, "is "+string(state)+" now")
 			if approved.State != keyring.KeyPending || old != nil {
-				t.Errorf("%s: refused, but it is %s", state, approved.State)
+				t.Errorf("predecessor in state %s: the successor is %s after the refusal, want pending, and no predecessor returned",
+					state, approved.State)
 			}
 		}
 	}
+
 	other := issued(t, func(r *keyring.KeyRequest) { r.PublicKey = public("other") })
 	for name, p := range map[string]*keyring.Key{"none": nil, "another": &other} {
 		if _, _, err := keyring.ApproveKey(next,
 			keyring.ApproveRequest{Predecessor: p, By: "ben", Now: now}); !fault.Is(err, fault.Internal) {
-			t.Errorf("with %s as the predecessor: %v", name, err)
+			t.Errorf("ApproveKey with %s as the predecessor: got error %v, want Internal", name, err)
 		}
 	}
+
 	_, _, err = keyring.ApproveKey(next, keyring.ApproveRequest{Predecessor: &k, By: "ben",
 		Now: now.Add(48 * time.Hour)})
 	wantRefusal(t, err, fault.Conflict, "it expired at")
@@ -137,6 +146,7 @@ func TestFindAwaiting(t *testing.T) {
 		"k6": {ID: "k6", Name: "twice", State: keyring.KeyPending, NeedsApproval: true},
 		"k7": {ID: "k7", Name: "gone", State: keyring.KeyRevoked, NeedsApproval: true},
 	}})
+
 	for name, tc := range map[string]struct {
 		ask, want string
 		kind      fault.Kind
@@ -154,13 +164,15 @@ func TestFindAwaiting(t *testing.T) {
 	} {
 		k, err := s.FindAwaiting(tc.ask)
 		if tc.want == "" && !fault.Is(err, tc.kind) || tc.want != "" && (err != nil || k.ID != tc.want) {
-			t.Errorf("%s: %v, %v", name, k, err)
+			t.Errorf("%s: FindAwaiting = %v, %v; want the key %q or, if that is empty, an error of kind %v",
+				name, k, err, tc.want, tc.kind)
 		}
 	}
+
 	if k := s.SuccessorAwaiting("k1"); k == nil || k.ID != "k2" {
-		t.Errorf("the successor of k1: %v", k)
+		t.Errorf("SuccessorAwaiting(k1) = %v, want k2", k)
 	}
 	if k := s.SuccessorAwaiting(""); k != nil {
-		t.Errorf("the successor of no key: %v", k)
+		t.Errorf("SuccessorAwaiting of an empty ID = %v, want nil", k)
 	}
 }

@@ -13,12 +13,12 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// authorities is a mesh's CA over several rotations.
+// authorities tracks a mesh's CAs and their keys across several rotations.
 type authorities struct {
 	t     testing.TB
 	known map[string]*keyring.Authority
 	keys  keyring.AuthorityKeys
-	order []string // serials, as they came to be
+	order []string // serial numbers, in order of creation
 	at    time.Time
 }
 
@@ -63,7 +63,8 @@ func (as *authorities) activate(serial string) {
 
 func (as *authorities) rotate() { as.t.Helper(); as.activate(as.prepare()) }
 
-// leaf is a control node's certificate that the authority issued while it did.
+// leaf returns a control node's certificate as the given authority would have issued it while it was
+// active.
 func (as *authorities) leaf(serial string) *x509.Certificate {
 	as.t.Helper()
 	issuer := *as.known[serial]
@@ -71,7 +72,7 @@ func (as *authorities) leaf(serial string) *x509.Certificate {
 	return ca{issuer, as.keys[serial]}.node(as.t, "n-1", true)
 }
 
-// chain is what a node with that certificate presents.
+// chain returns the certificate chain that a node with this leaf presents.
 func (as *authorities) chain(leaf *x509.Certificate) []*x509.Certificate {
 	as.t.Helper()
 	chain := []*x509.Certificate{leaf}
@@ -100,29 +101,33 @@ func TestAuthorityLifecycle(t *testing.T) {
 	t.Parallel()
 	as := newAuthorities(t)
 	first := as.order[0]
+
 	next := as.prepare()
 	if got := as.states(); got != "active prepared " {
-		t.Fatal(got)
+		t.Fatalf("authority states after preparing = %q, want active, prepared", got)
 	}
 	if a := as.known[next]; !a.ActiveAt.IsZero() || a.CreatedAt != as.at || len(a.CrossCertificates) != 1 ||
 		len(as.known[first].CrossCertificates) != 1 {
-		t.Errorf("prepared: %+v", a)
+		t.Errorf("prepared authority = %+v, want it created now, not yet active, and cross-signed with the first", a)
 	}
 	wantRefusal(t, keyring.CanPrepare(as.known), fault.Conflict, "was prepared at")
+
 	as.activate(next)
 	if got := as.states(); got != "retired active " || as.known[first].RetiredAt != as.at ||
 		as.known[next].ActiveAt != as.at {
-		t.Fatalf("%s: retired at %v, active at %v", got, as.known[first].RetiredAt, as.known[next].ActiveAt)
+		t.Fatalf("after activation: states = %s, RetiredAt = %v, ActiveAt = %v; want retired, active, and both at the activation time",
+			got, as.known[first].RetiredAt, as.known[next].ActiveAt)
 	}
 	if _, err := keyring.IssueNode(*as.known[first], as.keys[first], parsedCSR(t, "n-1"),
 		keyring.NodeTemplate{TrustDomain: domain, Region: "r", NodeID: "n-1",
 			Now: now}); !fault.Is(err, fault.Invalid) {
-		t.Errorf("a retired authority issues: %v", err)
+		t.Errorf("IssueNode by a retired authority: got error %v, want Invalid", err)
 	}
+
 	as.take(keyring.PruneAuthority(as.known, first))
 	delete(as.known, first)
 	if left := as.known[next].CrossCertificates; len(left) != 0 {
-		t.Errorf("%d cross certificates of an authority that is forgotten", len(left))
+		t.Errorf("cross certificates left after pruning the first authority = %d, want 0", len(left))
 	}
 }
 
@@ -130,20 +135,24 @@ func TestInvalidAuthorityTransitionsAreRefused(t *testing.T) {
 	t.Parallel()
 	as := newAuthorities(t)
 	first, second := as.order[0], as.prepare()
+
 	_, err := keyring.ActivateAuthority(as.known, first, now)
 	wantRefusal(t, err, fault.Conflict, "it is active")
 	_, err = keyring.ActivateAuthority(as.known, "none", now)
 	wantRefusal(t, err, fault.NotFound, "none")
+
 	for serial, wantText := range map[string]string{first: "it is active", second: "it is prepared"} {
 		_, err = keyring.PruneAuthority(as.known, serial)
 		wantRefusal(t, err, fault.Conflict, wantText)
 	}
 	_, err = keyring.PruneAuthority(as.known, "none")
 	wantRefusal(t, err, fault.NotFound, "none")
+
 	as.activate(second)
 	if _, err := keyring.ActivateAuthority(as.known, first, now); !fault.Is(err, fault.Conflict) {
-		t.Errorf("a retired authority comes back: %v", err)
+		t.Errorf("ActivateAuthority of a retired authority: got error %v, want Conflict", err)
 	}
+
 	for len(as.known) < keyring.MaxAuthorities {
 		as.rotate()
 	}
@@ -154,33 +163,35 @@ func TestInvalidAuthorityTransitionsAreRefused(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	fresh := newAuthorities(t)
 	if _, err := keyring.PrepareAuthority(fresh.known, fresh.keys, again, now); !fault.Is(err, fault.Invalid) {
-		t.Errorf("without its private key: %v", err)
+		t.Errorf("PrepareAuthority without its private key: got error %v, want Invalid", err)
 	}
 	fresh.known[again.Serial] = &again
 	if _, err := keyring.PrepareAuthority(fresh.known, fresh.keys, again, now); !fault.Is(err, fault.Conflict) {
-		t.Errorf("one that is known: %v", err)
+		t.Errorf("PrepareAuthority of an existing authority: got error %v, want Conflict", err)
 	}
 }
 
-// Whichever root somebody pins, and whichever authority issued: at each step of as many rotations as a mesh
-// can remember.
-func TestEveryPinVerifiesEveryLeafAtEveryMoment(t *testing.T) {
+// A leaf from any authority must verify against a pin of any root, at each step of as many rotations as a
+// mesh keeps authorities for.
+func TestEveryPinVerifiesEveryLeafDuringRotations(t *testing.T) {
 	tier.LongWithoutRace(t)
 
 	t.Parallel()
 	as := newAuthorities(t)
+
 	check := func(when string) {
 		t.Helper()
 		for i, issuer := range as.order {
 			if as.known[issuer] == nil || as.known[issuer].State == keyring.AuthorityPrepared {
-				continue // has issued nothing
+				continue // a pruned or prepared authority has no leaves to check
 			}
 			leaf := as.leaf(issuer)
 			chain := as.chain(leaf)
 			if len(chain) > keyring.MaxChain {
-				t.Errorf("%s: a chain of %d, at most %d", when, len(chain), keyring.MaxChain)
+				t.Errorf("%s: chain length = %d, want at most %d", when, len(chain), keyring.MaxChain)
 			}
 			for j, pinned := range as.order {
 				if as.known[pinned] == nil {
@@ -189,21 +200,22 @@ func TestEveryPinVerifiesEveryLeafAtEveryMoment(t *testing.T) {
 				what := fmt.Sprintf("%s: leaf of authority %d, pin of %d", when, i, j)
 				pin := keyring.Pin(as.known[pinned].Certificate)
 				if id, err := keyring.VerifyPinned(chain, pin, as.at); err != nil || id.Node != "n-1" {
-					t.Errorf("%s: %v, %v", what, id, err)
+					t.Errorf("%s: VerifyPinned = %v, %v; want node n-1", what, id, err)
 				}
-				// The same as a profile does it, with one root in its pool.
-				roots, between := x509.NewCertPool(), x509.NewCertPool()
+				// Also verify as a profile does, with a single root in the pool.
+				roots, intermediates := x509.NewCertPool(), x509.NewCertPool()
 				roots.AddCert(as.known[pinned].Certificate)
 				for _, c := range chain[1:] {
-					between.AddCert(c)
+					intermediates.AddCert(c)
 				}
-				if _, err := leaf.Verify(x509.VerifyOptions{Roots: roots, Intermediates: between,
+				if _, err := leaf.Verify(x509.VerifyOptions{Roots: roots, Intermediates: intermediates,
 					CurrentTime: as.at}); err != nil {
-					t.Errorf("%s, as a profile: %v", what, err)
+					t.Errorf("%s: Verify with a single root: got error %v, want success", what, err)
 				}
 			}
 		}
 	}
+
 	check("founded")
 	for n := 1; n < keyring.MaxAuthorities; n++ {
 		next := as.prepare()
@@ -211,6 +223,7 @@ func TestEveryPinVerifiesEveryLeafAtEveryMoment(t *testing.T) {
 		as.activate(next)
 		check(fmt.Sprintf("rotation %d done", n))
 	}
+
 	first := as.order[0]
 	pin := keyring.Pin(as.known[first].Certificate)
 	as.take(keyring.PruneAuthority(as.known, first))
@@ -218,28 +231,31 @@ func TestEveryPinVerifiesEveryLeafAtEveryMoment(t *testing.T) {
 	check("the first is forgotten")
 	if _, err := keyring.VerifyPinned(as.chain(as.leaf(as.order[1])), pin, as.at); !fault.Is(err,
 		fault.Unauthenticated) {
-		t.Errorf("the pin of an authority that is forgotten: %v", err)
+		t.Errorf("VerifyPinned with the pin of a pruned authority: got error %v, want Unauthenticated", err)
 	}
+
 	as.rotate()
 	check("a rotation after that")
 }
 
-// A cross certificate leads from a root to another's leaves, and to nothing else.
+// A cross certificate lets one root verify another authority's leaves. It must allow nothing else.
 func TestCrossCertificateIsNotRootAndCannotSignCAs(t *testing.T) {
 	t.Parallel()
 	as := newAuthorities(t)
 	as.rotate()
 	second := as.known[as.order[1]]
 	cross := second.CrossCertificates[0]
+
 	if keyring.IsRoot(cross) || !keyring.IsRoot(second.Certificate) {
-		t.Error("a cross certificate counts as a root, or a root does not")
+		t.Error("IsRoot is wrong: want false for the cross certificate and true for the root")
 	}
 	if _, err := keyring.VerifyPinned([]*x509.Certificate{as.leaf(second.Serial), cross}, keyring.Pin(cross),
 		as.at); !fault.Is(err, fault.Unauthenticated) {
-		t.Errorf("pinned to a cross certificate: %v", err)
+		t.Errorf("VerifyPinned with the pin of a cross certificate: got error %v, want Unauthenticated", err)
 	}
-	// Whoever holds only the second's key makes an authority of their own: the first's pin does not follow them
-	// there.
+
+	// An attacker who holds only the second authority's key creates and cross-signs a new authority. The first
+	// authority's pin must not verify its leaves.
 	rogue, rogueKey, err := keyring.NewAuthority(nil, as.at, domain)
 	if err != nil {
 		t.Fatal(err)
@@ -248,11 +264,12 @@ func TestCrossCertificateIsNotRootAndCannotSignCAs(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	leaf := ca{rogue, rogueKey}.node(t, "n-1", true)
 	chain := []*x509.Certificate{leaf, forged, cross, as.known[as.order[0]].Certificate}
 	if _, err := keyring.VerifyPinned(chain, keyring.Pin(as.known[as.order[0]].Certificate),
 		as.at); !fault.Is(err, fault.Unauthenticated) {
-		t.Errorf("two cross certificates in a row: %v", err)
+		t.Errorf("VerifyPinned through two cross certificates in a row: got error %v, want Unauthenticated", err)
 	}
 }
 
@@ -264,6 +281,7 @@ func TestReadyToActivate(t *testing.T) {
 	ack := func(node string, r revision.Revision, since time.Duration) keyring.Ack {
 		return keyring.Ack{Node: node, Revision: r, ReportedAt: now.Add(-since)}
 	}
+
 	for name, tc := range map[string]struct {
 		state   keyring.AuthorityState
 		acks    []keyring.Ack
@@ -290,19 +308,21 @@ func TestReadyToActivate(t *testing.T) {
 			got := keyring.ReadyToActivate(a, keyring.PromoteFacts{Now: now, ListeningSince: long, Acks: tc.acks})
 			if got.Ready != tc.ready || !slices.Equal(got.Waiting, tc.waiting) ||
 				!slices.Equal(got.Behind, tc.behind) {
-				t.Errorf("%+v", got)
+				t.Errorf("ReadyToActivate = %+v, want ready = %v, waiting = %v, behind = %v",
+					got, tc.ready, tc.waiting, tc.behind)
 			}
 		})
 	}
 }
 
-func TestHoldsOnRetiredAuthority(t *testing.T) {
+func TestHoldsListsWhatStillNeedsRetiredAuthority(t *testing.T) {
 	t.Parallel()
 	as := newAuthorities(t)
 	as.rotate()
 	first := as.known[as.order[0]]
 	retired := first.RetiredAt
 	day := 24 * time.Hour
+
 	admin := func(issued time.Time) map[string]*keyring.Admin {
 		return map[string]*keyring.Admin{"u-1": {ID: "u-1", Name: "ana", ExpiresAt: issued.Add(keyring.AdminLife)}}
 	}
@@ -318,6 +338,7 @@ func TestHoldsOnRetiredAuthority(t *testing.T) {
 		return map[string]*keyring.Node{"n-1": {ID: "n-1", Name: "px", State: state,
 			CertExpiresAt: issued.Add(keyring.NodeCertLife)}}
 	}
+
 	for name, tc := range map[string]struct {
 		c    keyring.Contents
 		at   time.Time
@@ -370,21 +391,23 @@ func TestHoldsOnRetiredAuthority(t *testing.T) {
 				got += h.Kind + " " + h.Name
 			}
 			if got != tc.want {
-				t.Errorf("kept by %q, want %q", got, tc.want)
+				t.Errorf("Holds = %q, want %q", got, tc.want)
 			}
 		})
 	}
+
 	for _, state := range []keyring.AuthorityState{keyring.AuthorityActive, keyring.AuthorityPrepared} {
 		a := *first
 		a.State = state
 		if holds := keyring.Holds(a, keyring.Contents{Nodes: node(retired.Add(-time.Hour), keyring.NodeActive)},
 			retired); holds != nil {
-			t.Errorf("%s: %v: nothing hangs on what is not retired", state, holds)
+			t.Errorf("Holds of an authority in state %s = %v, want none unless it is retired", state, holds)
 		}
 	}
 }
 
-// What a later authority issued does not hang on an earlier one, nor the other way round.
+// A credential prevents pruning only of the authority that issued it, not of an earlier or a later
+// authority.
 func TestAuthoritiesArePrunedIndependently(t *testing.T) {
 	t.Parallel()
 	as := newAuthorities(t)
@@ -393,9 +416,10 @@ func TestAuthoritiesArePrunedIndependently(t *testing.T) {
 	second := as.known[as.order[1]]
 	c := keyring.Contents{Admins: map[string]*keyring.Admin{"u-1": {ID: "u-1", Name: "ana",
 		ExpiresAt: second.ActiveAt.Add(10*time.Minute + keyring.AdminLife)}}}
+
 	for i, want := range []int{0, 1, 0} {
 		if holds := keyring.Holds(*as.known[as.order[i]], c, as.at); len(holds) != want {
-			t.Errorf("authority %d is kept by %v", i, holds)
+			t.Errorf("holds on authority %d = %v, want %v", i, holds, want)
 		}
 	}
 }

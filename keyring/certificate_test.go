@@ -78,29 +78,32 @@ func (c ca) admin(t testing.TB, name string) *x509.Certificate {
 	return cert
 }
 
-func TestAnAuthorityIsASelfSignedRootForTenYears(t *testing.T) {
+func TestNewAuthorityCreatesTenYearSelfSignedRoot(t *testing.T) {
 	t.Parallel()
 	c := newCA(t)
 	cert := c.Certificate
 	if err := cert.CheckSignatureFrom(cert); err != nil {
-		t.Error(err)
+		t.Errorf("the root is not self-signed: %v", err)
 	}
+
 	if !cert.IsCA || cert.NotBefore != now.Add(-5*time.Minute) ||
 		cert.NotAfter != now.Add(keyring.AuthorityLife) || cert.PublicKeyAlgorithm != x509.Ed25519 {
-		t.Errorf("root: CA %v, %v to %v, %v", cert.IsCA, cert.NotBefore, cert.NotAfter, cert.PublicKeyAlgorithm)
+		t.Errorf("root: IsCA = %v, valid from %v to %v, algorithm %v; want an Ed25519 CA, valid from 5 minutes ago for AuthorityLife",
+			cert.IsCA, cert.NotBefore, cert.NotAfter, cert.PublicKeyAlgorithm)
 	}
 	if c.State != keyring.AuthorityActive || len(c.Serial) != 32 || c.Serial == newCA(t).Serial {
-		t.Errorf("%s with serial %s", c.State, c.Serial)
+		t.Errorf("authority state = %s, serial = %s; want active, with a unique serial of 32 characters", c.State, c.Serial)
 	}
+
 	if _, _, err := keyring.NewAuthority(nil, now, "Not A Domain"); !fault.Is(err, fault.Invalid) {
-		t.Errorf("a bad trust domain: %v", err)
+		t.Errorf("NewAuthority with an invalid trust domain: got error %v, want Invalid", err)
 	}
 	if _, _, err := keyring.NewAuthority(bytes.NewReader(nil), now, domain); err == nil {
-		t.Error("a root without randomness")
+		t.Error("NewAuthority with an empty random source succeeded, want an error")
 	}
 }
 
-func TestNodeCertificate(t *testing.T) {
+func TestNodeCertificateHasSPIFFEIDAndBothKeyUsages(t *testing.T) {
 	t.Parallel()
 	c := newCA(t)
 	for control, uri := range map[bool]string{
@@ -108,20 +111,23 @@ func TestNodeCertificate(t *testing.T) {
 	} {
 		cert := c.node(t, "n-1", control)
 		if cert.URIs[0].String() != uri || len(cert.URIs) != 1 || cert.IsCA || cert.Subject.CommonName != "n-1" {
-			t.Errorf("%v of %s, CA %v", cert.URIs, cert.Subject, cert.IsCA)
+			t.Errorf("URIs = %v, subject = %s, IsCA = %v; want only the URI %v, the name n-1, and no CA",
+				cert.URIs, cert.Subject, cert.IsCA, uri)
 		}
 		if cert.NotBefore != now.Add(-5*time.Minute) || cert.NotAfter != now.Add(24*time.Hour) {
-			t.Errorf("%v to %v", cert.NotBefore, cert.NotAfter)
+			t.Errorf("certificate is valid from %v to %v, want from 5 minutes ago until 24 hours from now",
+				cert.NotBefore, cert.NotAfter)
 		}
 		if err := cert.VerifyHostname("n-1"); err != nil {
-			t.Error(err)
+			t.Errorf("VerifyHostname(n-1): %v", err)
 		}
+
 		roots := x509.NewCertPool()
 		roots.AddCert(c.Certificate)
 		for _, usage := range []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth} {
 			if _, err := cert.Verify(x509.VerifyOptions{Roots: roots, CurrentTime: now,
 				KeyUsages: []x509.ExtKeyUsage{usage}}); err != nil {
-				t.Errorf("usage %v: %v", usage, err)
+				t.Errorf("Verify for key usage %v: got error %v, want success", usage, err)
 			}
 		}
 	}
@@ -132,10 +138,11 @@ func TestAdminCertificateIsClientOnly(t *testing.T) {
 	cert := newCA(t).admin(t, "ana")
 	if cert.URIs[0].String() != "spiffe://mesh.example/admin/ana" || cert.NotAfter != now.Add(90*24*time.Hour) ||
 		len(cert.DNSNames) != 0 {
-		t.Errorf("%v until %v, names %v", cert.URIs, cert.NotAfter, cert.DNSNames)
+		t.Errorf("URIs = %v, NotAfter = %v, DNS names = %v; want ana's SPIFFE ID, 90 days, and no DNS names",
+			cert.URIs, cert.NotAfter, cert.DNSNames)
 	}
 	if diff := cmp.Diff([]x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}, cert.ExtKeyUsage); diff != "" {
-		t.Error(diff)
+		t.Errorf("extended key usage (-want +got):\n%s", diff)
 	}
 }
 
@@ -146,6 +153,7 @@ func TestFieldsRequestedInCSRAreIgnored(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	asked, err := keyring.ParseCSR(csr(t, private("n-1"),
 		x509.CertificateRequest{URIs: []*url.URL{uri}, DNSNames: []string{"n-0"}}))
 	if err != nil {
@@ -156,18 +164,19 @@ func TestFieldsRequestedInCSRAreIgnored(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	id, err := keyring.ParseID(cert)
 	if err != nil || id.Kind != keyring.KindNode || id.Node != "n-1" || cert.VerifyHostname("n-0") == nil {
-		t.Errorf("%v, %v", id, err)
+		t.Errorf("ParseID = %v, %v; want the ordinary node n-1, without the names that the CSR requested", id, err)
 	}
 }
 
-func TestOnlyControlNodesGetTheSharedName(t *testing.T) {
+func TestOnlyControlNodesGetSharedDNSName(t *testing.T) {
 	t.Parallel()
 	const shared = "control.iapmesh.internal"
 	c := newCA(t)
 	if diff := cmp.Diff([]string{"n-1", shared}, c.node(t, "n-1", true).DNSNames); diff != "" {
-		t.Error(diff)
+		t.Errorf("DNS names of a control node (-want +got):\n%s", diff)
 	}
 
 	request, err := keyring.ParseCSR(csr(t, private("n-1"), x509.CertificateRequest{DNSNames: []string{shared}}))
@@ -181,13 +190,13 @@ func TestOnlyControlNodesGetTheSharedName(t *testing.T) {
 	}
 	for _, cert := range []*x509.Certificate{proxy, c.admin(t, shared)} {
 		if cert.VerifyHostname(shared) == nil || cert.Subject.CommonName == shared {
-			t.Errorf("%v has the shared name", cert.URIs)
+			t.Errorf("certificate of %v has the shared name, want it only for control nodes", cert.URIs)
 		}
 	}
 
 	template.NodeID = shared
 	if _, err := keyring.IssueNode(c.Authority, c.key, request, template); !fault.Is(err, fault.Invalid) {
-		t.Errorf("the shared name as a node ID: %v", err)
+		t.Errorf("IssueNode with the shared name as node ID: got error %v, want Invalid", err)
 	}
 }
 
@@ -198,11 +207,11 @@ func TestNoCertificateOutlivesItsRoot(t *testing.T) {
 	cert, err := keyring.IssueNode(c.Authority, c.key, parsedCSR(t, "n-1"),
 		keyring.NodeTemplate{TrustDomain: domain, Region: "eu-west", NodeID: "n-1", Now: late})
 	if err != nil || cert.NotAfter != c.Certificate.NotAfter {
-		t.Errorf("until %v, %v", cert.NotAfter, err)
+		t.Errorf("NotAfter = %v (error: %v), want it capped at the root's expiry", cert.NotAfter, err)
 	}
 }
 
-func TestIssueRefuses(t *testing.T) {
+func TestIssueNodeRejectsInvalidInput(t *testing.T) {
 	t.Parallel()
 	c, other := newCA(t), newCA(t)
 	good := keyring.NodeTemplate{TrustDomain: domain, Region: "eu-west", NodeID: "n-1", Now: now}
@@ -213,6 +222,7 @@ func TestIssueRefuses(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for name, tc := range map[string]struct {
 		authority keyring.Authority
 		key       ed25519.PrivateKey
@@ -237,12 +247,12 @@ func TestIssueRefuses(t *testing.T) {
 			with(func(x *keyring.NodeTemplate) { x.TrustDomain = "" })},
 	} {
 		if _, err := keyring.IssueNode(tc.authority, tc.key, tc.csr, tc.template); !fault.Is(err, fault.Invalid) {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: IssueNode: got error %v, want Invalid", name, err)
 		}
 	}
 }
 
-func TestParseCSRRefuses(t *testing.T) {
+func TestParseCSRRejectsInvalidRequests(t *testing.T) {
 	t.Parallel()
 	ec, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
@@ -251,6 +261,7 @@ func TestParseCSRRefuses(t *testing.T) {
 	good := csr(t, private("n-1"), x509.CertificateRequest{})
 	forged := bytes.Clone(good)
 	forged[len(forged)-1] ^= 1
+
 	for name, der := range map[string][]byte{
 		"nothing":           nil,
 		"rubbish":           []byte("x"),
@@ -260,11 +271,12 @@ func TestParseCSRRefuses(t *testing.T) {
 		"a wrong signature": forged,
 	} {
 		if _, err := keyring.ParseCSR(der); !fault.Is(err, fault.Invalid) {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: ParseCSR: got error %v, want Invalid", name, err)
 		}
 	}
+
 	if _, err := keyring.NewCSR(nil); !fault.Is(err, fault.Invalid) {
-		t.Errorf("a request of no key: %v", err)
+		t.Errorf("NewCSR without a key: got error %v, want Invalid", err)
 	}
 }
 
@@ -276,13 +288,13 @@ func FuzzParseCSR(f *testing.F) {
 		r, err := keyring.ParseCSR(der)
 		if err != nil {
 			if !fault.Is(err, fault.Invalid) {
-				t.Fatalf("of kind %v: %v", fault.KindOf(err), err)
+				t.Fatalf("ParseCSR error has kind %v, want Invalid: %v", fault.KindOf(err), err)
 			}
 			return
 		}
 		if pub, ok := r.PublicKey.(ed25519.PublicKey); !ok ||
 			!ed25519.Verify(pub, r.RawTBSCertificateRequest, r.Signature) {
-			t.Fatal("accepted without a valid Ed25519 signature")
+			t.Fatal("ParseCSR accepted a request without a valid Ed25519 signature, want an error")
 		}
 	})
 }

@@ -10,20 +10,22 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-func TestANodeIsEnrolledUnderItsKey(t *testing.T) {
+func TestEnrolledNodeIsBoundToProvisioningKey(t *testing.T) {
 	t.Parallel()
 	k := issued(t, func(r *keyring.KeyRequest) { r.RouteSelector = "team=billing" })
 	n := enrolled(t, k, "edge-1")
 	if n.State != keyring.NodeEnrolled || n.ProvisioningKey != k.ID || n.BoundKey != k.ID ||
 		n.RouteSelector != "team=billing" {
-		t.Errorf("%+v", n)
+		t.Errorf("node = %+v, want it enrolled, bound to the key, and with the key's route selector", n)
 	}
+
 	if !regexp.MustCompile(`^n-[a-z2-7]{16}$`).MatchString(n.ID) || n.ID != keyring.NodeID(n.PublicKey) ||
 		n.ID == "n-"+keyring.KeyID(n.PublicKey) {
-		t.Errorf("id %s", n.ID)
+		t.Errorf("node ID = %s, want \"n-\" and 16 base32 characters, equal to NodeID of its key and distinct from KeyID",
+			n.ID)
 	}
 	if err := names.Valid("node id", n.ID); err != nil {
-		t.Error(err)
+		t.Errorf("the node ID is not a valid name: %v", err)
 	}
 }
 
@@ -60,7 +62,7 @@ func TestRepeatedJoinIsIdempotent(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		change   func(k *keyring.Key, n *keyring.Node, id *keyring.JoinIdentity)
-		kind     fault.Kind // Internal: answered
+		kind     fault.Kind // Internal means that the repeated join succeeds
 		wantText string
 	}{
 		"as it was": {func(*keyring.Key, *keyring.Node, *keyring.JoinIdentity) {}, fault.Internal, ""},
@@ -110,10 +112,11 @@ func TestRepeatedJoinIsIdempotent(t *testing.T) {
 		id := keyring.JoinIdentity{JoinID: n.JoinID, Key: k.ID, NodeKey: n.PublicKey,
 			SessionKey: n.SessionPublicKey}
 		tc.change(&k, &n, &id)
+
 		err := keyring.ResumeJoin(k, n, id)
 		if tc.kind == fault.Internal {
 			if err != nil {
-				t.Errorf("%s: %v", name, err)
+				t.Errorf("%s: ResumeJoin: got error %v, want success", name, err)
 			}
 			continue
 		}

@@ -12,17 +12,18 @@ import (
 func TestNodesDueToMoveToFormer(t *testing.T) {
 	t.Parallel()
 	type contents = keyring.Contents
-	left := func(id string, ago time.Duration) *keyring.Node {
+	departedProxy := func(id string, ago time.Duration) *keyring.Node {
 		return &keyring.Node{ID: id, Region: "eu", Roles: []keyring.Role{keyring.RoleProxy}, State: keyring.NodeLeft,
 			StateSince: now.Add(-ago)}
 	}
+
 	for name, c := range map[string]struct {
 		change func(n *keyring.Node, c *contents)
 		want   []string
 	}{
 		"a proxy that left a day ago": {func(*keyring.Node, *contents) {}, []string{"n"}},
 		"all but the last of a region": {func(_ *keyring.Node, c *contents) {
-			c.Nodes["other"], c.Nodes["older"] = left("other", 25*time.Hour), left("older", 26*time.Hour)
+			c.Nodes["other"], c.Nodes["older"] = departedProxy("other", 25*time.Hour), departedProxy("older", 26*time.Hour)
 		}, []string{"older", "other"}},
 		"its sign-ins may last":      {change: func(n *keyring.Node, _ *contents) { n.StateSince = now.Add(-keyring.MaxSession) }},
 		"its certificate is valid":   {change: func(n *keyring.Node, _ *contents) { n.CertExpiresAt = now }},
@@ -44,23 +45,26 @@ func TestNodesDueToMoveToFormer(t *testing.T) {
 				"s": {KID: "s", Kind: keyring.SigningSession, Node: "n", State: keyring.SigningVerifyOnly}}
 		}},
 	} {
-		n, other := left("n", keyring.FormerAfter), left("other", 0)
+		n, other := departedProxy("n", keyring.FormerAfter), departedProxy("other", 0)
 		other.State = keyring.NodeActive
 		all := contents{Nodes: map[string]*keyring.Node{"other": other}}
 		c.change(n, &all)
 		all.Nodes[n.ID] = n
+
 		var got []string
 		needed := func(id string) bool { return id == "needed" }
 		for _, due := range keyring.NewSnapshot(revision.Revision{}, all).DueToMove(now, needed) {
 			got = append(got, due.ID)
 		}
+
 		if !slices.Equal(got, c.want) {
-			t.Errorf("%s: %q move, want %q", name, got, c.want)
+			t.Errorf("%s: DueToMove = %q, want %q", name, got, c.want)
 		}
 	}
 }
 
-// A node that has left still knows keys, so its revocation is not settled.
+// A node that has left still knows keys, so a denial that revokes it still has to be applied. A denial that
+// only quarantines or removes the node is already settled.
 func TestOnlyRevocationStillAppliesToDepartedNode(t *testing.T) {
 	t.Parallel()
 	left := map[string]*keyring.Node{"n": {ID: "n", State: keyring.NodeLeft}}
@@ -70,7 +74,7 @@ func TestOnlyRevocationStillAppliesToDepartedNode(t *testing.T) {
 			"": false, keyring.NodeRevoked: false, keyring.NodeQuarantined: true, keyring.NodeLeft: true,
 		} {
 			if got := s.Refuses(&keyring.Denial{Kind: keyring.DenyNode, Value: "n", State: string(state)}); got != settled {
-				t.Errorf("%s, %q: settled is %t", where, state, got)
+				t.Errorf("departed node listed in %s, denial with state %q: Refuses = %t, want %t", where, state, got, settled)
 			}
 		}
 	}

@@ -7,11 +7,12 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-func TestANodeBelongsToTheGroupsThatItUses(t *testing.T) {
+func TestNodeBelongsToItsRecipientGroups(t *testing.T) {
 	t.Parallel()
 	proxy := []keyring.Role{keyring.RoleProxy}
 	groups := []string{keyring.GroupControl, keyring.GroupGossip, keyring.GroupProxies,
 		keyring.AssertionGroup("eu", ""), keyring.AssertionGroup("eu", "a-*"), keyring.AssertionGroup("us", "")}
+
 	for _, n := range []keyring.Node{
 		{Region: "eu", Roles: proxy},
 		{Region: "eu", Roles: proxy, RouteSelector: "a-*"},
@@ -22,7 +23,7 @@ func TestANodeBelongsToTheGroupsThatItUses(t *testing.T) {
 		for _, group := range groups {
 			want := n.HasRole(keyring.RoleControl) || slices.Contains(n.RecipientGroups(), group)
 			if n.BelongsTo(group) != want {
-				t.Errorf("%+v belongs to %s: %t", n, group, !want)
+				t.Errorf("node %+v: BelongsTo(%s) = %t, want %t", n, group, !want, want)
 			}
 		}
 	}

@@ -12,9 +12,10 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-func TestAKeyIsIssuedWithSafeDefaults(t *testing.T) {
+func TestIssueKeyUsesSafeDefaults(t *testing.T) {
 	t.Parallel()
 	got := issued(t, nil)
+
 	want := keyring.Key{
 		ID: keyring.KeyID(public("key")), Name: "edge", PublicKey: public("key"),
 		Grants:    []keyring.Role{keyring.RoleProxy},
@@ -32,6 +33,7 @@ func TestServiceKeyRequiresOnlyServiceName(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	want := keyring.Key{
 		ID: keyring.KeyID(public("key")), Name: "ci-shop", PublicKey: public("key"), Service: "ci-shop",
 		NotBefore: now, ExpiresAt: now.Add(90 * 24 * time.Hour), State: keyring.KeyActive, CreatedBy: "ana",
@@ -40,10 +42,11 @@ func TestServiceKeyRequiresOnlyServiceName(t *testing.T) {
 	if diff := cmp.Diff(want, got); diff != "" {
 		t.Error(diff)
 	}
+
 	_, successor, err := keyring.RotateKey(got,
 		keyring.RotateRequest{SuccessorPublicKey: public("next"), Grace: time.Hour, Now: now})
 	if err != nil || successor.Service != "ci-shop" || successor.CheckService(now) != nil {
-		t.Errorf("successor %+v: %v", successor, err)
+		t.Errorf("RotateKey: successor = %+v, error %v; want a valid key for service ci-shop", successor, err)
 	}
 }
 
@@ -55,11 +58,11 @@ func TestBootstrapKeyDefaults(t *testing.T) {
 	}
 	if diff := cmp.Diff([]keyring.Role{keyring.RoleControl, keyring.RoleProxy}, k.Grants); diff != "" ||
 		k.MaxUses != 16 || k.ExpiresAt != now.Add(24*time.Hour) {
-		t.Errorf("%+v", k)
+		t.Errorf("bootstrap key = %+v, want the control and proxy grants, 16 uses and expiry after 24 hours", k)
 	}
 }
 
-func TestAKeyKeepsItsScope(t *testing.T) {
+func TestIssueKeyPreservesRequestedScope(t *testing.T) {
 	t.Parallel()
 	k := issued(t, func(r *keyring.KeyRequest) {
 		r.Regions = []string{"us-east", "eu-west", "us-east"}
@@ -68,21 +71,22 @@ func TestAKeyKeepsItsScope(t *testing.T) {
 		r.MaxUses, r.MaxActive, r.RouteSelector, r.Pending = ptr(uint32(0)), 3, "team=billing", true
 		r.NotBefore, r.TTL = now.Add(time.Hour), 2*time.Hour
 	})
+
 	if diff := cmp.Diff([]string{"eu-west", "us-east"}, k.Regions); diff != "" {
 		t.Error(diff)
 	}
 	if k.SourceCIDRs[0].String() != "10.0.0.0/8" || k.SourceCIDRs[1].String() != "192.0.2.0/24" {
-		t.Errorf("source CIDRs %v", k.SourceCIDRs)
+		t.Errorf("source CIDRs = %v, want [10.0.0.0/8 192.0.2.0/24]", k.SourceCIDRs)
 	}
 	if k.MaxUses != 0 || k.MaxActive != 3 || k.State != keyring.KeyPending || k.RouteSelector != "team=billing" {
-		t.Errorf("%+v", k)
+		t.Errorf("key = %+v, want it pending, with MaxUses 0, MaxActive 3 and route selector team=billing", k)
 	}
 	if k.NotBefore != now.Add(time.Hour) || k.ExpiresAt != now.Add(3*time.Hour) {
-		t.Errorf("valid from %v to %v", k.NotBefore, k.ExpiresAt)
+		t.Errorf("key is valid from %v to %v, want from 1 hour to 3 hours after issuance", k.NotBefore, k.ExpiresAt)
 	}
 }
 
-func TestIssueNamesTheFieldThatIsWrong(t *testing.T) {
+func TestIssueKeyErrorNamesInvalidField(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		change   func(r *keyring.KeyRequest)

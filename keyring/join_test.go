@@ -21,31 +21,34 @@ func signedJoin(t *testing.T, signer keyring.JoinSigner, body []byte) []byte {
 	return sig
 }
 
-// The message is spelled out here once more, so that the package cannot drift from docs/protocols.md.
+// The test builds the signed message independently, so that the package cannot drift from
+// docs/protocols.md.
 func TestJoinSignaturesFollowTheProtocol(t *testing.T) {
 	t.Parallel()
 	body := []byte("request")
 	digest := sha256.Sum256(append(append(ekm[:len(ekm):len(ekm)], 0, 0, 0, 7), "request"...))
 	if got := keyring.JoinDigest(ekm, body); got != digest {
-		t.Errorf("digest %x, want %x", got, digest)
+		t.Errorf("JoinDigest = %x, want %x", got, digest)
 	}
+
 	for _, signer := range []keyring.JoinSigner{keyring.SignerProvisioning, keyring.SignerNode,
 		keyring.SignerSession} {
 		message := append([]byte("iapmesh/join/v1/"+string(signer)), digest[:]...)
 		sig := signedJoin(t, signer, body)
 		if !ed25519.Verify(public("key"), message, sig) {
-			t.Errorf("%s: not the protocol's message", signer)
+			t.Errorf("signer %s: the signature does not verify against the message that the protocol specifies", signer)
 		}
 		if err := keyring.VerifyJoin(signer, public("key"), ekm, body, sig); err != nil {
-			t.Errorf("%s: %v", signer, err)
+			t.Errorf("VerifyJoin for signer %s: %v", signer, err)
 		}
 	}
 }
 
-func TestVerifyJoinRefuses(t *testing.T) {
+func TestVerifyJoinRejectsInvalidInput(t *testing.T) {
 	t.Parallel()
 	body := []byte("request")
 	sig := signedJoin(t, keyring.SignerNode, body)
+
 	for name, tc := range map[string]struct {
 		signer keyring.JoinSigner
 		pub    ed25519.PublicKey
@@ -71,13 +74,14 @@ func TestVerifyJoinRefuses(t *testing.T) {
 		"an unknown signer": {"admin", public("key"), ekm, body, sig, fault.Invalid},
 	} {
 		if err := keyring.VerifyJoin(tc.signer, tc.pub, tc.ekm, tc.body, tc.sig); !fault.Is(err, tc.kind) {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: VerifyJoin returned error %v, want kind %v", name, err, tc.kind)
 		}
 	}
+
 	if _, err := keyring.SignJoin(keyring.SignerNode, nil, ekm, body); !fault.Is(err, fault.Invalid) {
-		t.Errorf("signed with no key: %v", err)
+		t.Errorf("SignJoin without a key: got error %v, want Invalid", err)
 	}
 	if !bytes.Equal(sig, signedJoin(t, keyring.SignerNode, body)) {
-		t.Error("a repeated join signs differently")
+		t.Error("signing the same join twice gave different signatures, want identical ones")
 	}
 }

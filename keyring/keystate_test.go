@@ -15,7 +15,8 @@ var allKeyStates = []keyring.KeyState{
 	keyring.KeyExpired, keyring.KeyRetiring, keyring.KeyRetired, keyring.KeyRevoked,
 }
 
-// What is not in an operation's row is a Conflict.
+// Each operation lists its allowed transitions. From any other state it must fail with a Conflict and leave
+// the state unchanged.
 func TestKeyTransitions(t *testing.T) {
 	t.Parallel()
 	rotate := func(k keyring.Key) (keyring.Key, error) {
@@ -23,9 +24,10 @@ func TestKeyTransitions(t *testing.T) {
 			Grace: time.Hour, Now: now})
 		return after, err
 	}
+
 	for name, tc := range map[string]struct {
-		do    func(k keyring.Key) (keyring.Key, error)
-		moves map[keyring.KeyState]keyring.KeyState
+		do          func(k keyring.Key) (keyring.Key, error)
+		transitions map[keyring.KeyState]keyring.KeyState
 	}{
 		"activate": {
 			func(k keyring.Key) (keyring.Key, error) { return keyring.ActivateKey(k, now) },
@@ -53,8 +55,9 @@ func TestKeyTransitions(t *testing.T) {
 				t.Parallel()
 				k := issued(t, nil)
 				k.State = from
+
 				after, err := tc.do(k)
-				want, ok := tc.moves[from]
+				want, ok := tc.transitions[from]
 				if !ok {
 					wantRefusal(t, err, fault.Conflict, string(from))
 					want = from
@@ -62,7 +65,7 @@ func TestKeyTransitions(t *testing.T) {
 					t.Error(err)
 				}
 				if after.State != want {
-					t.Errorf("it is %s, want %s", after.State, want)
+					t.Errorf("key state = %s, want %s", after.State, want)
 				}
 			})
 		}
@@ -94,12 +97,13 @@ func TestKeyStateChangesOverTime(t *testing.T) {
 		k.State, k.Uses, k.GraceUntil = tc.state, tc.uses, now.Add(time.Hour)
 		after, changed := keyring.SweepKey(k, tc.at)
 		if after.State != tc.want || changed != (tc.want != tc.state) {
-			t.Errorf("%s: %s, changed %v", name, after.State, changed)
+			t.Errorf("%s: SweepKey gave state %s, changed = %v; want state %v, and changed only if the state differs",
+				name, after.State, changed, tc.want)
 		}
 	}
 }
 
-func TestASuccessorHasTheSameScopeAndAllItsUses(t *testing.T) {
+func TestSuccessorKeyKeepsScopeAndResetsUses(t *testing.T) {
 	t.Parallel()
 	k := issued(t, func(r *keyring.KeyRequest) {
 		cidr("10.0.0.0/8")(r)
@@ -107,15 +111,18 @@ func TestASuccessorHasTheSameScopeAndAllItsUses(t *testing.T) {
 			"x=y", 2*time.Hour
 	})
 	k.Uses, k.State = 3, keyring.KeyExhausted
+
 	later := now.Add(90 * time.Minute)
 	old, next, err := keyring.RotateKey(k, keyring.RotateRequest{SuccessorPublicKey: public("next"),
 		Grace: time.Hour, By: "ben", Now: later})
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if old.State != keyring.KeyRetiring || old.Successor != next.ID || old.GraceUntil != later.Add(time.Hour) {
-		t.Errorf("predecessor %+v", old)
+		t.Errorf("rotated key = %+v, want it retiring, linked to its successor, with one hour of grace", old)
 	}
+
 	want := k
 	want.ID, want.PublicKey, want.Predecessor, want.State, want.Uses = next.ID, public("next"),
 		k.ID, keyring.KeyActive, 0
@@ -124,11 +131,11 @@ func TestASuccessorHasTheSameScopeAndAllItsUses(t *testing.T) {
 		b interface{ String() string }) bool {
 		return a.String() == b.String()
 	})); diff != "" {
-		t.Errorf("successor: %s", diff)
+		t.Errorf("successor key mismatch (-want +got):\n%s", diff)
 	}
 }
 
-func TestRotateRefuses(t *testing.T) {
+func TestRotateKeyRejectsInvalidRequests(t *testing.T) {
 	t.Parallel()
 	for name, r := range map[string]keyring.RotateRequest{
 		"itself":           {SuccessorPublicKey: public("key"), Now: now},
@@ -140,33 +147,35 @@ func TestRotateRefuses(t *testing.T) {
 		k := issued(t, nil)
 		after, _, err := keyring.RotateKey(k, r)
 		if !fault.Is(err, fault.Invalid) || after.State != keyring.KeyActive || after.Successor != "" {
-			t.Errorf("%s: %v, %s", name, err, after.State)
+			t.Errorf("%s: RotateKey gave error %v and state %s, want Invalid and an active key without a successor",
+				name, err, after.State)
 		}
 	}
 }
 
-func TestWithoutGraceARotatedKeyAdmitsNobody(t *testing.T) {
+func TestKeyRotatedWithoutGraceRejectsJoins(t *testing.T) {
 	t.Parallel()
 	old, _, err := keyring.RotateKey(issued(t, nil),
 		keyring.RotateRequest{SuccessorPublicKey: public("next"), Now: now})
 	if err != nil || old.State != keyring.KeyRetired {
-		t.Fatalf("%s, %v", old.State, err)
+		t.Fatalf("RotateKey without a grace period: state %s, error %v; want retired", old.State, err)
 	}
-	_, err = keyring.AdmitJoin(old, facts(nil))
+	_, err = keyring.AdmitJoin(old, joinFacts(nil))
 	wantRefusal(t, err, fault.Denied, "retired")
 }
 
-func TestARevocationCascades(t *testing.T) {
+func TestKeyRevocationCascadesToNodes(t *testing.T) {
 	t.Parallel()
 	k := issued(t, nil)
 	states := []keyring.NodeState{
 		keyring.NodeEnrolled, keyring.NodeActive, keyring.NodeExpired, keyring.NodeLeft, keyring.NodeQuarantined,
 		keyring.NodeRevoked,
 	}
-	var under []*keyring.Node
+	var nodesUnderKey []*keyring.Node
 	for _, s := range states {
-		under = append(under, ptr(in(enrolled(t, k, string(s)), s)))
+		nodesUnderKey = append(nodesUnderKey, ptr(withNodeState(enrolled(t, k, string(s)), s)))
 	}
+
 	for cascade, want := range map[keyring.Cascade]map[string]keyring.NodeState{
 		keyring.CascadeKeep: {},
 		keyring.CascadeQuarantine: {
@@ -179,28 +188,32 @@ func TestARevocationCascades(t *testing.T) {
 	} {
 		t.Run(string(cascade), func(t *testing.T) {
 			t.Parallel()
-			after, changed, err := keyring.RevokeKey(k, under,
+			after, changed, err := keyring.RevokeKey(k, nodesUnderKey,
 				keyring.RevokeRequest{Cascade: cascade, Reason: "leaked", Now: now})
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			if after.State != keyring.KeyRevoked || after.Cascade != cascade || after.RevokedAt != now ||
 				after.Reason != "leaked" {
-				t.Errorf("key %+v", after)
+				t.Errorf("key = %+v, want it revoked now with cascade %v and reason \"leaked\"", after, cascade)
 			}
+
 			got := map[string]keyring.NodeState{}
 			for _, n := range changed {
 				got[n.Name] = n.State
 				if n.StateSince != now || n.Reason == "" {
-					t.Errorf("%s: since %v, because %q", n.Name, n.StateSince, n.Reason)
+					t.Errorf("node %s: StateSince = %v, Reason = %q; want the time of the revocation and a reason",
+						n.Name, n.StateSince, n.Reason)
 				}
 			}
 			if diff := cmp.Diff(want, got); diff != "" {
 				t.Error(diff)
 			}
-			for i, n := range under {
+
+			for i, n := range nodesUnderKey {
 				if n.State != states[i] {
-					t.Errorf("%s: the node that went in was changed", n.Name)
+					t.Errorf("RevokeKey modified its input node %s, want it unchanged", n.Name)
 				}
 			}
 		})
@@ -209,28 +222,33 @@ func TestARevocationCascades(t *testing.T) {
 
 func TestRevokeKeyFromAnyStateAndRepeatedly(t *testing.T) {
 	t.Parallel()
-	node := []*keyring.Node{ptr(in(enrolled(t, issued(t, nil), "a"), keyring.NodeActive))}
+	node := []*keyring.Node{ptr(withNodeState(enrolled(t, issued(t, nil), "a"), keyring.NodeActive))}
 	for _, from := range allKeyStates {
 		k := issued(t, nil)
 		k.State = from
 		if after, _, err := keyring.RevokeKey(k, nil, keyring.RevokeRequest{Cascade: keyring.CascadeKeep,
 			Now: now}); err != nil || after.State != keyring.KeyRevoked {
-			t.Errorf("from %s: %s, %v", from, after.State, err)
+			t.Errorf("RevokeKey from state %s: got state %s, error %v; want revoked", from, after.State, err)
 		}
 	}
+
 	k, _, err := keyring.RevokeKey(issued(t, nil), nil,
 		keyring.RevokeRequest{Cascade: keyring.CascadeKeep, Reason: "leaked", Now: now})
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	killed, changed, err := keyring.RevokeKey(k, node,
 		keyring.RevokeRequest{Cascade: keyring.CascadeKill, Reason: "misused", Now: now.Add(time.Hour)})
 	if err != nil || len(changed) != 1 || killed.Cascade != keyring.CascadeKill || killed.RevokedAt != now ||
 		killed.Reason != "leaked" {
-		t.Errorf("stronger: %+v, %d nodes, %v", killed, len(changed), err)
+		t.Errorf("second revocation with cascade kill: key %+v, %d changed nodes, error %v; want cascade kill, 1 changed node, and the original time and reason",
+			killed, len(changed), err)
 	}
+
 	_, _, err = keyring.RevokeKey(killed, node, keyring.RevokeRequest{Cascade: keyring.CascadeKeep, Now: now})
 	wantRefusal(t, err, fault.Conflict, "already revoked with cascade kill")
+
 	_, _, err = keyring.RevokeKey(issued(t, nil), node, keyring.RevokeRequest{Cascade: "shrug", Now: now})
 	wantRefusal(t, err, fault.Invalid, "shrug")
 }
@@ -255,6 +273,7 @@ func TestSigningKeysLeftBehindByQuarantine(t *testing.T) {
 		"t": {KID: "t", Kind: keyring.SigningAssertion, State: keyring.SigningActive},
 	}
 	s := snapshot(keyring.Contents{Nodes: nodes, SigningKeys: keys})
+
 	for cascade, want := range map[keyring.Cascade][]string{keyring.CascadeKeep: nil,
 		keyring.CascadeQuarantine: {"w", "z", "y"}, keyring.CascadeKill: nil} {
 		var got []string
@@ -262,7 +281,7 @@ func TestSigningKeysLeftBehindByQuarantine(t *testing.T) {
 			got = append(got, k.KID)
 		}
 		if diff := cmp.Diff(want, got); diff != "" {
-			t.Errorf("%s: %s", cascade, diff)
+			t.Errorf("cascade %s: LeftBehind mismatch (-want +got):\n%s", cascade, diff)
 		}
 	}
 }

@@ -14,8 +14,9 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// drawn writes a lineage as "a(n1 n2) → b(n3; +n4)": +n4 is bound to b, and joined elsewhere.
-func drawn(chain []keyring.Branch) string {
+// formatLineage renders a lineage as "a(n1 n2) → b(n3; +n4)", where +n4 is a node that joined with another
+// key and is now bound to b.
+func formatLineage(chain []keyring.Branch) string {
 	var parts []string
 	for _, b := range chain {
 		text := strings.Join(ids(b.Nodes), " ")
@@ -35,10 +36,11 @@ func TestKeyLineage(t *testing.T) {
 	node := func(id, parent, bound string) *keyring.Node {
 		return &keyring.Node{ID: id, ProvisioningKey: parent, BoundKey: bound}
 	}
+
 	for name, tc := range map[string]struct {
-		keys  []*keyring.Key
-		nodes []*keyring.Node
-		of    map[string]string
+		keys      []*keyring.Key
+		nodes     []*keyring.Node
+		wantByKey map[string]string
 	}{
 		"a key alone": {[]*keyring.Key{link("a", "", "")}, nil,
 			map[string]string{"a": "a()", "unknown": "", "": ""}},
@@ -71,25 +73,27 @@ func TestKeyLineage(t *testing.T) {
 			for _, n := range tc.nodes {
 				c.Nodes[n.ID] = n
 			}
+
 			s := snapshot(c)
-			for of, want := range tc.of {
-				if diff := cmp.Diff(want, drawn(s.Lineage(of))); diff != "" {
-					t.Errorf("lineage of %q: %s", of, diff)
+			for of, want := range tc.wantByKey {
+				if diff := cmp.Diff(want, formatLineage(s.Lineage(of))); diff != "" {
+					t.Errorf("Lineage(%q) mismatch (-want +got):\n%s", of, diff)
 				}
 			}
 		})
 	}
 }
 
-// Whatever is issued, joined, rotated, re-bound and revoked, in whatever order: the lineages are a forest.
-// Each key stands in one chain, which is the same from each of its keys; each node stands under the key that
-// it first joined under, and nowhere else.
+// After any sequence of issuing, joining, rotating, rebinding and revoking, the lineages form a forest.
+// Each key belongs to one chain, which is the same from each of its keys. Each node appears only under the
+// key that it first joined with.
 func TestLineageIsAForest(t *testing.T) {
 	t.Parallel()
 	rapid.Check(t, func(rt *rapid.T) {
 		c := keyring.Contents{Keys: map[string]*keyring.Key{}, Nodes: map[string]*keyring.Node{}}
 		at, made, damaged := now, 0, false
 		parents := map[string]string{}
+
 		fresh := func() string { made++; return fmt.Sprint("k", made) }
 		key := func(rt *rapid.T) *keyring.Key {
 			if len(c.Keys) == 0 {
@@ -108,6 +112,7 @@ func TestLineageIsAForest(t *testing.T) {
 				c.Keys[k.ID] = &k
 			}
 		}
+
 		rt.Repeat(map[string]func(*rapid.T){
 			"issue": func(*rapid.T) {
 				put(issued(t, func(r *keyring.KeyRequest) {
@@ -117,7 +122,7 @@ func TestLineageIsAForest(t *testing.T) {
 			},
 			"join": func(rt *rapid.T) {
 				k, name := key(rt), fmt.Sprint("n", len(c.Nodes))
-				admitted, err := keyring.AdmitJoin(*k, facts(func(f *keyring.JoinFacts) { f.Now, f.Node = at, name }))
+				admitted, err := keyring.AdmitJoin(*k, joinFacts(func(f *keyring.JoinFacts) { f.Now, f.Node = at, name }))
 				if err != nil {
 					return
 				}
@@ -151,7 +156,7 @@ func TestLineageIsAForest(t *testing.T) {
 				}
 			},
 			"time passes": func(*rapid.T) { at = at.Add(40 * time.Minute) },
-			"damage": func(rt *rapid.T) { // a record that points where it should not
+			"damage": func(rt *rapid.T) { // corrupts a key record by giving it arbitrary links
 				k := *key(rt)
 				k.Successor, k.Predecessor = key(rt).ID, key(rt).ID
 				put(k)
@@ -165,34 +170,38 @@ func TestLineageIsAForest(t *testing.T) {
 					members := map[string]bool{}
 					for _, b := range chain {
 						if members[b.Key.ID] {
-							rt.Fatalf("key %s stands twice in the chain of %s: %s", b.Key.ID, id, drawn(chain))
+							rt.Fatalf("key %s appears twice in the chain of %s, want once: %s", b.Key.ID, id, formatLineage(chain))
 						}
 						members[b.Key.ID] = true
 						for _, n := range b.Nodes {
 							if was, ok := under[n.ID]; (ok && was != b.Key.ID) || n.ProvisioningKey != b.Key.ID {
-								rt.Fatalf("node %s of %s is under %s and %s", n.ID, n.ProvisioningKey, b.Key.ID, was)
+								rt.Fatalf("node %s joined with key %s but is listed under %s (and earlier under %q), want it only under the key it joined with",
+									n.ID, n.ProvisioningKey, b.Key.ID, was)
 							}
 							under[n.ID] = b.Key.ID
 						}
 						if len(b.Rebound) > 0 && !damaged {
-							rt.Fatalf("re-binding left the chain: %s", drawn(chain))
+							rt.Fatalf("a node was rebound to a key outside its own chain: %s", formatLineage(chain))
 						}
 					}
+
 					if !members[id] || (!damaged && k.Successor != "" && !members[k.Successor]) ||
 						(!damaged && k.Predecessor != "" && !members[k.Predecessor]) {
-						rt.Fatalf("the chain of %s (after %q, before %q) is %s", id, k.Predecessor, k.Successor, drawn(chain))
+						rt.Fatalf("the chain of key %s lacks the key itself, its predecessor %q or its successor %q: %s",
+							id, k.Predecessor, k.Successor, formatLineage(chain))
 					}
 					for other := range members {
 						again := s.Lineage(other)
 						if len(again) != len(chain) || !slices.ContainsFunc(again,
 							func(b keyring.Branch) bool { return b.Key.ID == id }) {
-							rt.Fatalf("%s is in the chain of %s (%s), which from there is %s", other, id, drawn(chain),
-								drawn(again))
+							rt.Fatalf("key %s is in the chain of %s (%s), but its own chain is %s; want the same chain",
+								other, id, formatLineage(chain), formatLineage(again))
 						}
 					}
 				}
+
 				if diff := cmp.Diff(parents, under); diff != "" {
-					rt.Fatalf("whose nodes are whose: %s", diff)
+					rt.Fatalf("parent key of each node mismatch (-want +got):\n%s", diff)
 				}
 			},
 		})

@@ -38,6 +38,7 @@ func TestNodesUnderKey(t *testing.T) {
 		"e": node("e", "k2", "k2", keyring.NodeRevoked),
 		"f": node("f", "k3", "k3", keyring.NodeExpired, keyring.RoleControl, keyring.RoleProxy),
 	}})
+
 	for name, tc := range map[string]struct{ got, want any }{
 		"under k1":       {ids(s.NodesUnder("k1")), []string{"a", "b"}},
 		"under k2":       {ids(s.NodesUnder("k2")), []string{"b", "c", "d", "e"}},
@@ -52,12 +53,13 @@ func TestNodesUnderKey(t *testing.T) {
 		"by a wrong one": {s.NodeByJoinID("x") == nil, true},
 	} {
 		if diff := cmp.Diff(tc.want, tc.got); diff != "" {
-			t.Errorf("%s: %s", name, diff)
+			t.Errorf("%s: mismatch (-want +got):\n%s", name, diff)
 		}
 	}
 }
 
-// A key and its successors share their places, but for those of a key that was revoked.
+// A key and its successors share one limit on active nodes. Nodes bound to a revoked key do not count
+// against the other keys.
 func TestSuccessorKeysShareActiveNodeLimit(t *testing.T) {
 	t.Parallel()
 	key := func(id, before, after string, s keyring.KeyState) *keyring.Key {
@@ -66,22 +68,25 @@ func TestSuccessorKeysShareActiveNodeLimit(t *testing.T) {
 	node := func(id, bound string) *keyring.Node {
 		return &keyring.Node{ID: id, BoundKey: bound, State: keyring.NodeActive}
 	}
+
 	s := snapshot(keyring.Contents{
 		Keys: map[string]*keyring.Key{
 			"k1": key("k1", "", "k2", keyring.KeyRevoked), "k2": key("k2", "k1", "k3", keyring.KeyRetiring),
 			"k3": key("k3", "k2", "", keyring.KeyActive),
-			"k4": key("k4", "k2", "", keyring.KeyActive), // says that it succeeds k2, which does not know it
+			"k4": key("k4", "k2", "", keyring.KeyActive), // names k2 as its predecessor, but k2 does not link back
 		},
 		Nodes: map[string]*keyring.Node{"a": node("a", "k1"), "b": node("b", "k2"), "c": node("c", "k2"),
 			"d": node("d", "k3"), "e": node("e", "k4")},
 	})
+
 	for key, want := range map[string]int{"k1": 4, "k2": 3, "k3": 3, "k4": 1, "k9": 0} {
 		if got := s.CountActive(key, ""); got != want {
-			t.Errorf("%s: %d nodes, want %d", key, got, want)
+			t.Errorf("CountActive(%s) = %d, want %d", key, got, want)
 		}
 	}
-	if got := s.CountActive("k3", "b"); got != 2 { // it moves, and takes no other place
-		t.Errorf("beside one that moves: %d", got)
+
+	if got := s.CountActive("k3", "b"); got != 2 { // node b is moving to k3, so it must not be counted twice
+		t.Errorf("CountActive(k3) excluding node b = %d, want 2", got)
 	}
 }
 
@@ -100,9 +105,10 @@ func TestFindKey(t *testing.T) {
 		"ka": {ID: "ka", Name: "leaked", State: keyring.KeyRevoked},
 		"kb": {ID: "kb", Name: "leaked", State: keyring.KeyPending, Predecessor: "ka"},
 	}})
+
 	for name, tc := range map[string]struct {
-		ask, want string
-		kind      fault.Kind
+		query, want string
+		kind        fault.Kind
 	}{
 		"by id":                 {"k1", "k1", 0},
 		"a name and its newest": {"edge", "k2", 0},
@@ -114,14 +120,15 @@ func TestFindKey(t *testing.T) {
 		"an unknown name":       {"x", "", fault.NotFound},
 		"nothing":               {"", "", fault.NotFound},
 	} {
-		k, err := s.FindKey(tc.ask)
+		k, err := s.FindKey(tc.query)
 		if tc.want == "" && !fault.Is(err, tc.kind) || tc.want != "" && (err != nil || k.ID != tc.want) {
-			t.Errorf("%s: %v, %v", name, k, err)
+			t.Errorf("%s: FindKey = %v, %v; want key %q or, if that is empty, an error of kind %v",
+				name, k, err, tc.want, tc.kind)
 		}
 	}
 }
 
-// A name is taken while the key that it means may let somebody in.
+// A name is taken as long as the key with that name could still admit a node.
 func TestNameTaken(t *testing.T) {
 	t.Parallel()
 	later := now.Add(time.Hour)
@@ -149,15 +156,16 @@ func TestNameTaken(t *testing.T) {
 		tc.key.ID, tc.key.Name = "k1", "fleet"
 		s := snapshot(keyring.Contents{Keys: map[string]*keyring.Key{"k1": &tc.key}})
 		if got := s.NameTaken("fleet", now); (got != nil) != tc.want {
-			t.Errorf("%s: taken: %v", name, got != nil)
+			t.Errorf("%s: name is taken = %v, want %v", name, got != nil, tc.want)
 		}
 		if s.NameTaken("other", now) != nil {
-			t.Errorf("%s: another name is taken", name)
+			t.Errorf("%s: NameTaken reports the unused name \"other\" as taken, want it free", name)
 		}
 	}
 }
 
-// Names of nodes that were removed are given away anew: who is meant is never left to chance.
+// The names of removed nodes can be reused, so FindNode must resolve a shared name deterministically or
+// report it as ambiguous.
 func TestFindNode(t *testing.T) {
 	t.Parallel()
 	nodes := map[string]*keyring.Node{}
@@ -177,15 +185,17 @@ func TestFindNode(t *testing.T) {
 		"nh": {"twice", keyring.NodeLeft},
 		"ni": {"gone", keyring.NodeLeft}, "nj": {"gone", keyring.NodeLeft}, "nk": {"gone", keyring.NodeRevoked},
 		"nl": {"out", keyring.NodeRevoked}, "nm": {"out", keyring.NodeRevoked},
-		"nn": {"n1", keyring.NodeActive}, // called as another's id
+		"nn": {"n1", keyring.NodeActive}, // its name equals the ID of another node
 	} {
 		nodes[id] = &keyring.Node{ID: id, Name: n.name, State: n.state}
 	}
+
 	for i := range 12 {
 		id := fmt.Sprintf("o%02d", i)
 		nodes[id] = &keyring.Node{ID: id, Name: "often", State: keyring.NodeLeft}
 	}
 	s := snapshot(keyring.Contents{Nodes: nodes})
+
 	for name, tc := range map[string]struct{ ask, want, wantText string }{
 		"an id":                {"n2", "n2", ""},
 		"an id that is a name": {"n1", "n1", ""},
@@ -203,7 +213,7 @@ func TestFindNode(t *testing.T) {
 		"nobody":                {"x", "", "no node"},
 		"nothing":               {"", "", "no node"},
 	} {
-		for range 20 { // whatever the order of a map
+		for range 20 { // the result must not depend on map iteration order
 			n, err := s.FindNode(tc.ask)
 			kind := fault.Invalid
 			if tc.wantText == "no node" {
@@ -211,13 +221,14 @@ func TestFindNode(t *testing.T) {
 			}
 			if tc.want != "" && (err != nil || n.ID != tc.want) || tc.want == "" &&
 				(!fault.Is(err, kind) || !strings.Contains(err.Error(), tc.wantText)) {
-				t.Fatalf("%s: %v, %v", name, n, err)
+				t.Fatalf("%s: FindNode = %v, %v; want node %q or, if that is empty, an error containing %q",
+					name, n, err, tc.want, tc.wantText)
 			}
 		}
 	}
 }
 
-func TestSigningKeysOfASnapshot(t *testing.T) {
+func TestSnapshotSigningKeyLookups(t *testing.T) {
 	t.Parallel()
 	keys := map[string]*keyring.SigningKey{}
 	for i, k := range []keyring.SigningKey{
@@ -231,6 +242,7 @@ func TestSigningKeysOfASnapshot(t *testing.T) {
 		k.KID = fmt.Sprint(i)
 		keys[k.KID] = &k
 	}
+
 	s := snapshot(keyring.Contents{SigningKeys: keys})
 	kids := func(list ...*keyring.SigningKey) (out []string) {
 		for _, k := range list {
@@ -240,6 +252,7 @@ func TestSigningKeysOfASnapshot(t *testing.T) {
 		}
 		return out
 	}
+
 	for name, tc := range map[string]struct{ got, want []string }{
 		"what a signs with":    {kids(s.ActiveSessionKey("a")), []string{"0"}},
 		"what b signs with":    {kids(s.ActiveSessionKey("b")), nil},
@@ -251,7 +264,7 @@ func TestSigningKeysOfASnapshot(t *testing.T) {
 		"session keys of a, any state": {kids(s.SigningKeysOf("a")...), []string{"0", "1"}},
 	} {
 		if diff := cmp.Diff(tc.want, tc.got); diff != "" {
-			t.Errorf("%s: %s", name, diff)
+			t.Errorf("%s: key IDs mismatch (-want +got):\n%s", name, diff)
 		}
 	}
 }
@@ -265,16 +278,18 @@ func TestSnapshotIndexesAdminsAndRoots(t *testing.T) {
 		Admins:      map[string]*keyring.Admin{"u": {ID: "u", PublicKey: public("u")}},
 		Authorities: map[string]*keyring.Authority{c.Serial: &c.Authority, next.Serial: &retired},
 	})
+
 	if a := s.AdminByKey(public("u")); a == nil || a.ID != "u" || s.AdminByKey(public("a")) != nil {
-		t.Error("administrator by key")
+		t.Error("AdminByKey gave a wrong result, want administrator u for u's key and nil for an unknown key")
 	}
 	if a := s.ActiveAuthority(); a == nil || a.Serial != c.Serial {
-		t.Error("active authority")
+		t.Errorf("ActiveAuthority = %v, want the active CA rather than the retired one", a)
 	}
+
 	roots := s.Roots()
 	for name, leaf := range map[string]ca{"active": c, "retired": next} {
 		if _, err := leaf.node(t, "n-1", true).Verify(verifyAgainst(roots)); err != nil {
-			t.Errorf("under the %s root: %v", name, err)
+			t.Errorf("verify a node certificate issued by the %s root: %v", name, err)
 		}
 	}
 }
@@ -290,6 +305,7 @@ func TestSnapshotRevocationLookup(t *testing.T) {
 			"okta/d": {Value: "okta/d", Revision: revision.Revision{Epoch: 1, Term: 7, Index: 10}},
 		},
 	}})
+
 	for name, tc := range map[string]struct {
 		session, subject string
 		minted           revision.Revision
@@ -306,11 +322,12 @@ func TestSnapshotRevocationLookup(t *testing.T) {
 		"of commits that were lost": {"s2", "okta/d", revision.Revision{Epoch: 1, Term: 6, Index: 99}, true},
 	} {
 		if got := s.Revoked(tc.session, tc.subject, tc.minted) != nil; got != tc.refused {
-			t.Errorf("%s: %v", name, got)
+			t.Errorf("%s: session is revoked = %v, want %v", name, got, tc.refused)
 		}
 	}
+
 	if s.Blocked("okta/b") == nil || s.Blocked("okta/a") != nil || s.Blocked("okta/c") != nil {
-		t.Error("who is blocked")
+		t.Error("Blocked gave a wrong result, want okta/b blocked and neither okta/a nor okta/c")
 	}
 }
 
@@ -324,6 +341,6 @@ func TestActiveAuthorityIsChosenByRevision(t *testing.T) {
 	s.Authorities = map[string]*keyring.Authority{"old": authority("old", 5, 30), "new": authority("new", 6, 1)}
 
 	if got := s.ActiveAuthority().Serial; got != "new" {
-		t.Errorf("the active authority is %q", got)
+		t.Errorf("active authority = %q, want \"new\", which has the later revision", got)
 	}
 }

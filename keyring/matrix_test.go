@@ -17,10 +17,11 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// The machines, spelled out: what each transition makes of each state. A cell is the state that comes out,
-// "-" where it stays, or the refusal's kind after "!"; a refusal changes nothing. What stands after a slash
-// says under which circumstances. A state without a column and a transition without a row fail, so that
-// nobody adds one without saying what it does everywhere.
+// These matrices specify the state machines: one row for each transition, one column for each starting
+// state. A cell holds the resulting state, "-" if the state stays the same, or "!" followed by the kind of
+// the expected error. A rejected transition changes nothing. The text after a slash names a variant of the
+// transition. The tests fail if a state has no column or a transition has no row, so every new state or
+// transition must be specified completely.
 
 const keyMatrix = `
                          pending    active     suspended  exhausted  expired    retiring   retired    revoked
@@ -90,10 +91,11 @@ DestroySigningKey        !conflict   !conflict   !conflict   destroyed   !confli
 RevokeSigningKey         revoked     revoked     revoked     !conflict   !conflict   -
 `
 
-func TestKeyMatrix(t *testing.T) {
+func TestKeyStateTransitionMatrix(t *testing.T) {
 	t.Parallel()
 	type key = keyring.Key
 	late := now.Add(48 * time.Hour)
+
 	rotate := func(grace time.Duration, approval bool) func(key) (key, error) {
 		return func(k key) (key, error) {
 			after, _, err := keyring.RotateKey(k, keyring.RotateRequest{SuccessorPublicKey: public("next"),
@@ -124,10 +126,11 @@ func TestKeyMatrix(t *testing.T) {
 			if k.State == keyring.KeyExhausted {
 				k.Uses = k.MaxUses
 			}
-			return keyring.AdmitJoin(k, facts(func(f *keyring.JoinFacts) { f.Now = at }))
+			return keyring.AdmitJoin(k, joinFacts(func(f *keyring.JoinFacts) { f.Now = at }))
 		}
 	}
-	rotator := in(enrolled(t, issued(t, nil), "a"), keyring.NodeActive)
+
+	rotator := withNodeState(enrolled(t, issued(t, nil), "a"), keyring.NodeActive)
 	scheduled := func(k key) key {
 		k.RotateEvery, k.RotateGrace, k.Rotator, k.RotateRequested = 24*time.Hour, time.Hour, rotator.ID, true
 		return k
@@ -150,13 +153,14 @@ func TestKeyMatrix(t *testing.T) {
 			return after, err
 		}
 	}
-	giveBack := func(at time.Time) func(key) (key, error) {
+	returnUse := func(at time.Time) func(key) (key, error) {
 		return func(k key) (key, error) { return keyring.ReturnUse(k, "n-1", at), nil }
 	}
-	machine[key]{
-		matrix: keyMatrix, states: "KeyState", of: "Key",
+
+	stateMachine[key]{
+		matrix: keyMatrix, stateType: "KeyState", recordType: "Key",
 		state: func(k key) string { return string(k.State) },
-		in: func(s string) key {
+		newInState: func(s string) key {
 			k := issued(t, nil)
 			k.State = keyring.KeyState(s)
 			switch k.State {
@@ -199,7 +203,7 @@ func TestKeyMatrix(t *testing.T) {
 			"AdmitJoin/more-uses":  admit(5, now),
 			"AdmitJoin/late":       admit(5, late),
 			"AdmitJoin/service": func(k key) (key, error) {
-				k.Service, k.Grants = "ci", []keyring.Role{keyring.RoleProxy} // as a damaged record might say
+				k.Service, k.Grants = "ci", []keyring.Role{keyring.RoleProxy} // a corrupted record could have both
 				return admit(5, now)(k)
 			},
 			"ApproveKey/proposal": func(k key) (key, error) {
@@ -223,13 +227,13 @@ func TestKeyMatrix(t *testing.T) {
 				after, _ := keyring.SweepProposal(k, nil, now)
 				return after, nil
 			},
-			"ReturnUse":      giveBack(now),
-			"ReturnUse/late": giveBack(late),
+			"ReturnUse":      returnUse(now),
+			"ReturnUse/late": returnUse(late),
 		},
 	}.check(t)
 }
 
-func TestNodeMatrix(t *testing.T) {
+func TestNodeStateTransitionMatrix(t *testing.T) {
 	t.Parallel()
 	type node = keyring.Node
 	from, to, err := keyring.RotateKey(issued(t, nil),
@@ -237,13 +241,15 @@ func TestNodeMatrix(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	sweep := func(since time.Time, after time.Duration) func(node) (node, error) {
 		return func(n node) (node, error) { n, _, _ = keyring.SweepNode(n, since, now.Add(after)); return n, nil }
 	}
-	machine[node]{
-		matrix: nodeMatrix, states: "NodeState", of: "Node",
-		state: func(n node) string { return string(n.State) },
-		in:    func(s string) node { return in(enrolled(t, from, "a"), keyring.NodeState(s)) },
+
+	stateMachine[node]{
+		matrix: nodeMatrix, stateType: "NodeState", recordType: "Node",
+		state:      func(n node) string { return string(n.State) },
+		newInState: func(s string) node { return withNodeState(enrolled(t, from, "a"), keyring.NodeState(s)) },
 		do: map[string]func(node) (node, error){
 			"ConfirmNode":    func(n node) (node, error) { return keyring.ConfirmNode(n, now) },
 			"RecoverNode":    func(n node) (node, error) { n, _ = keyring.RecoverNode(n, now); return n, nil },
@@ -276,7 +282,7 @@ func TestNodeMatrix(t *testing.T) {
 	}.check(t)
 }
 
-func TestSigningKeyMatrix(t *testing.T) {
+func TestSigningKeyStateTransitionMatrix(t *testing.T) {
 	t.Parallel()
 	type key = keyring.SigningKey
 	sweep := func(knownSince, at time.Time) func(key) (key, error) {
@@ -286,11 +292,12 @@ func TestSigningKeyMatrix(t *testing.T) {
 				nil
 		}
 	}
-	machine[key]{
-		matrix: signingMatrix, states: "SigningState", of: "SigningKey",
+
+	stateMachine[key]{
+		matrix: signingMatrix, stateType: "SigningState", recordType: "SigningKey",
 		state: func(k key) string { return string(k.State) },
-		in: func(s string) key {
-			k := inState(announced(t, in(enrolled(t, issued(t, nil), "a"), keyring.NodeActive), "s1", nil),
+		newInState: func(s string) key {
+			k := inState(announced(t, withNodeState(enrolled(t, issued(t, nil), "a"), keyring.NodeActive), "s1", nil),
 				keyring.SigningState(s))
 			k.RetireAt = now.Add(time.Hour)
 			return k
@@ -314,23 +321,24 @@ func TestSigningKeyMatrix(t *testing.T) {
 	}.check(t)
 }
 
-// machine is a lifecycle and what its matrix is held against.
-type machine[T any] struct {
-	matrix string
-	states string // the type of its states
-	of     string // the type that its transitions take and return
-	state  func(T) string
-	in     func(state string) T
-	do     map[string]func(T) (T, error)
+// stateMachine pairs a transition matrix with the functions that it is checked against.
+type stateMachine[T any] struct {
+	matrix     string
+	stateType  string // name of the state type, such as "KeyState"
+	recordType string // name of the type that the transitions take and return
+	state      func(T) string
+	newInState func(state string) T
+	do         map[string]func(T) (T, error)
 }
 
-func (m machine[T]) check(t *testing.T) {
+func (m stateMachine[T]) check(t *testing.T) {
 	t.Helper()
 	lines := strings.Split(strings.TrimSpace(m.matrix), "\n")
 	columns := strings.Fields(lines[0])
-	if declared := declaredStates(t, m.states); !slices.Equal(slices.Sorted(slices.Values(columns)), declared) {
-		t.Fatalf("the matrix has the states %v, the package %v", columns, declared)
+	if declared := declaredStates(t, m.stateType); !slices.Equal(slices.Sorted(slices.Values(columns)), declared) {
+		t.Fatalf("states in the matrix = %v, want the states that the package declares: %v", columns, declared)
 	}
+
 	covered := map[string]bool{}
 	rows := map[string]bool{}
 	for _, line := range lines[1:] {
@@ -338,58 +346,65 @@ func (m machine[T]) check(t *testing.T) {
 		name, cells := cells[0], cells[1:]
 		function, _, _ := strings.Cut(name, "/")
 		covered[function], rows[name] = true, true
+
 		do := m.do[name]
 		if do == nil || len(cells) != len(columns) {
-			t.Errorf("%s: %d cells for %d states, and the test does it: %v", name, len(cells), len(columns), do != nil)
+			t.Errorf("row %s has %d cells for %d states, and has a test function = %v; want one cell per state and a function",
+				name, len(cells), len(columns), do != nil)
 			continue
 		}
+
 		for i, from := range columns {
 			t.Run(name+"/"+from, func(t *testing.T) {
 				t.Parallel()
-				m.cell(t, do, from, cells[i])
+				m.checkCell(t, do, from, cells[i])
 			})
 		}
 	}
+
 	for name := range m.do {
 		if !rows[name] {
-			t.Errorf("%s has no row", name)
+			t.Errorf("test function %s has no row in the matrix", name)
 		}
 	}
-	if have, want := slices.Sorted(maps.Keys(covered)), transitions(t, m.of); !slices.Equal(have, want) {
-		t.Errorf("the matrix has rows for %v, the package's transitions are %v", have, want)
+	if have, want := slices.Sorted(maps.Keys(covered)), exportedTransitions(t, m.recordType); !slices.Equal(have, want) {
+		t.Errorf("transitions in the matrix = %v, want the transitions that the package exports: %v", have, want)
 	}
 }
 
-func (m machine[T]) cell(t *testing.T, do func(T) (T, error), from, want string) {
+func (m stateMachine[T]) checkCell(t *testing.T, do func(T) (T, error), from, want string) {
 	t.Helper()
-	before := m.in(from)
+	before := m.newInState(from)
 	after, err := do(before)
 	if kind, refused := strings.CutPrefix(want, "!"); refused {
 		if err == nil || fault.KindOf(err).String() != kind {
-			t.Errorf("%v, want a refusal: %s", err, kind)
+			t.Errorf("transition returned error %v, want an error of kind %s", err, kind)
 		}
 		want = from
 	} else if err != nil {
-		t.Errorf("refused: %v", err)
+		t.Errorf("transition returned error %v, want success", err)
 	}
+
 	if want == "-" {
 		want = from
 	}
 	if got := m.state(after); got != want {
-		t.Errorf("it is %s, want %s", got, want)
+		t.Errorf("state after the transition = %s, want %s", got, want)
 	}
-	if !reflect.DeepEqual(m.in(from), before) {
-		t.Error("what went in was changed")
+
+	if !reflect.DeepEqual(m.newInState(from), before) {
+		t.Error("the transition modified its input, want it unchanged")
 	}
 }
 
-// sources parses the package's own files.
-func sources(t *testing.T) []*ast.File {
+// parsePackageSources parses the package's non-test Go files.
+func parsePackageSources(t *testing.T) []*ast.File {
 	t.Helper()
 	entries, err := os.ReadDir(".")
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	var files []*ast.File
 	for _, e := range entries {
 		if !strings.HasSuffix(e.Name(), ".go") || strings.HasSuffix(e.Name(), "_test.go") {
@@ -409,11 +424,11 @@ func isNamed(e ast.Expr, name string) bool {
 	return ok && id.Name == name
 }
 
-// declaredStates are the constants of a type, sorted.
+// declaredStates returns the sorted values of all constants of the given type.
 func declaredStates(t *testing.T, typ string) []string {
 	t.Helper()
 	var out []string
-	for _, f := range sources(t) {
+	for _, f := range parsePackageSources(t) {
 		ast.Inspect(f, func(n ast.Node) bool {
 			spec, ok := n.(*ast.ValueSpec)
 			if !ok || !isNamed(spec.Type, typ) {
@@ -431,22 +446,24 @@ func declaredStates(t *testing.T, typ string) []string {
 			return true
 		})
 	}
+
 	slices.Sort(out)
 	return out
 }
 
-// transitions are the exported functions that take a value of the type first, and return one, or several,
-// first; sorted.
-func transitions(t *testing.T, typ string) []string {
+// exportedTransitions returns the sorted names of the exported functions whose first parameter has the
+// given type and whose first result is that type or a slice of it.
+func exportedTransitions(t *testing.T, typ string) []string {
 	t.Helper()
 	var out []string
-	for _, f := range sources(t) {
+	for _, f := range parsePackageSources(t) {
 		for _, d := range f.Decls {
 			fn, ok := d.(*ast.FuncDecl)
 			if !ok || fn.Recv != nil || !fn.Name.IsExported() || len(fn.Type.Params.List) == 0 ||
 				fn.Type.Results == nil || !isNamed(fn.Type.Params.List[0].Type, typ) {
 				continue
 			}
+
 			result := fn.Type.Results.List[0].Type
 			if list, ok := result.(*ast.ArrayType); ok {
 				result = list.Elt
@@ -456,6 +473,7 @@ func transitions(t *testing.T, typ string) []string {
 			}
 		}
 	}
+
 	slices.Sort(out)
 	return out
 }

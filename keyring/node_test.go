@@ -14,11 +14,13 @@ var allNodeStates = []keyring.NodeState{
 	keyring.NodeRevoked,
 }
 
-// What is not in an operation's row is a Conflict; what stays as it is keeps its time.
+// Each operation lists its allowed transitions; from any other state it must fail with a Conflict.
+// StateSince changes only if the state does.
 func TestNodeTransitions(t *testing.T) {
 	t.Parallel()
 	later := now.Add(time.Hour)
 	type moves map[keyring.NodeState]keyring.NodeState
+
 	for name, tc := range map[string]struct {
 		do    func(n keyring.Node) (keyring.Node, error)
 		moves moves
@@ -58,7 +60,7 @@ func TestNodeTransitions(t *testing.T) {
 		for _, from := range allNodeStates {
 			t.Run(name+" "+string(from), func(t *testing.T) {
 				t.Parallel()
-				after, err := tc.do(in(enrolled(t, issued(t, nil), "a"), from))
+				after, err := tc.do(withNodeState(enrolled(t, issued(t, nil), "a"), from))
 				want, ok := tc.moves[from]
 				if !ok {
 					wantRefusal(t, err, fault.Conflict, string(from))
@@ -66,12 +68,13 @@ func TestNodeTransitions(t *testing.T) {
 				} else if err != nil {
 					t.Error(err)
 				}
+
 				since := later
 				if want == from {
 					since = now
 				}
 				if after.State != want || after.StateSince != since {
-					t.Errorf("%s since %v, want %s since %v", after.State, after.StateSince, want, since)
+					t.Errorf("node is %s since %v, want %s since %v", after.State, after.StateSince, want, since)
 				}
 			})
 		}
@@ -80,22 +83,22 @@ func TestNodeTransitions(t *testing.T) {
 
 func TestOverlongReasonIsRejected(t *testing.T) {
 	t.Parallel()
-	n := in(enrolled(t, issued(t, nil), "a"), keyring.NodeActive)
+	n := withNodeState(enrolled(t, issued(t, nil), "a"), keyring.NodeActive)
 	after, err := keyring.RevokeNode(n, strings.Repeat("x", 513), now)
 	wantRefusal(t, err, fault.Invalid, "reason")
 	if after.State != keyring.NodeActive {
-		t.Errorf("it is %s", after.State)
+		t.Errorf("node state after the rejected revocation = %s, want active", after.State)
 	}
 }
 
 func TestSilenceChangesNodeState(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
-		state      keyring.NodeState
-		silentFor  time.Duration // of a node that joined 30 days ago
-		never      bool
-		want       keyring.NodeState
-		returnsUse bool
+		state         keyring.NodeState
+		silentFor     time.Duration // for a node that joined 30 days ago
+		neverListened bool
+		want          keyring.NodeState
+		returnsUse    bool
 	}{
 		"active, heard today":      {keyring.NodeActive, 23 * time.Hour, false, keyring.NodeActive, false},
 		"active, silent for a day": {keyring.NodeActive, 24 * time.Hour, false, keyring.NodeExpired, false},
@@ -110,29 +113,32 @@ func TestSilenceChangesNodeState(t *testing.T) {
 			false},
 		"active, but nobody has listened": {keyring.NodeActive, 0, true, keyring.NodeActive, false},
 	} {
-		n := in(enrolled(t, issued(t, nil), "a"), tc.state)
+		n := withNodeState(enrolled(t, issued(t, nil), "a"), tc.state)
 		at := now.Add(30 * 24 * time.Hour)
 		silentSince := at.Add(-tc.silentFor)
-		if tc.never {
+		if tc.neverListened {
 			silentSince = time.Time{}
 		}
+
 		after, changed, returnUse := keyring.SweepNode(n, silentSince, at)
 		if after.State != tc.want || changed != (tc.want != tc.state) || returnUse != tc.returnsUse {
-			t.Errorf("%s: %s, changed %v, returns use %v", name, after.State, changed, returnUse)
+			t.Errorf("%s: SweepNode gave state %s, changed = %v, returnUse = %v; want state %v, returnUse = %v, and changed only if the state differs",
+				name, after.State, changed, returnUse, tc.want, tc.returnsUse)
 		}
 	}
+
 	young := enrolled(t, issued(t, nil), "a")
 	if _, changed, _ := keyring.SweepNode(young, now, now.Add(9*time.Minute)); changed {
-		t.Error("an enrolled node did not get its ten minutes")
+		t.Error("SweepNode changed an enrolled node after 9 minutes, want it to have 10 minutes to confirm")
 	}
 }
 
-func TestAMeshThatWasOffForAMonthKeepsItsNodes(t *testing.T) {
+func TestNodesSurviveMonthLongMeshShutdown(t *testing.T) {
 	t.Parallel()
-	n := in(enrolled(t, issued(t, nil), "a"), keyring.NodeActive)
+	n := withNodeState(enrolled(t, issued(t, nil), "a"), keyring.NodeActive)
 	leaderBegan := now.Add(30 * 24 * time.Hour)
 	if _, changed, _ := keyring.SweepNode(n, leaderBegan, leaderBegan.Add(time.Minute)); changed {
-		t.Error("the node was dismissed before it could report")
+		t.Error("SweepNode changed the node one minute after the leader started, want it unchanged until it can report")
 	}
 }
 
@@ -143,18 +149,19 @@ func TestTokenValidityByNodeState(t *testing.T) {
 		keyring.NodeQuarantined: false, keyring.NodeRevoked: false,
 	} {
 		if n := (&keyring.Node{State: state}); n.TokensCount() != want {
-			t.Errorf("%s: %v", state, n.TokensCount())
+			t.Errorf("state %s: TokensCount = %v, want %v", state, n.TokensCount(), want)
 		}
 	}
 }
 
-func TestANodeReturnsAfterMoreThanADay(t *testing.T) {
+func TestNodeRecoversAfterMoreThanOneDayOffline(t *testing.T) {
 	t.Parallel()
-	node := in(enrolled(t, issued(t, nil), "a"), keyring.NodeActive)
+	node := withNodeState(enrolled(t, issued(t, nil), "a"), keyring.NodeActive)
 	node.CertExpiresAt = now
+
 	for name, tc := range map[string]struct {
 		state keyring.NodeState
-		after time.Duration // since its certificate expired
+		after time.Duration // time since the node's certificate expired
 		want  bool
 	}{
 		"it has expired":                      {keyring.NodeExpired, 0, true},
@@ -165,11 +172,12 @@ func TestANodeReturnsAfterMoreThanADay(t *testing.T) {
 		"it is revoked":                       {keyring.NodeRevoked, keyring.ExpireAfter, false},
 	} {
 		at := now.Add(tc.after)
-		after, returned := keyring.RecoverNode(in(node, tc.state), at)
+		after, returned := keyring.RecoverNode(withNodeState(node, tc.state), at)
 		if returned != tc.want || returned && (after.State != keyring.NodeActive ||
 			after.Reason != keyring.ReasonReturned || !after.StateSince.Equal(at)) || !returned &&
 			after.State != tc.state {
-			t.Errorf("%s: returned %t, %s since %s: %s", name, returned, after.State, after.StateSince, after.Reason)
+			t.Errorf("%s: RecoverNode = %t, state %s since %s, reason %q; want %v (a recovered node is active from now with ReasonReturned, any other keeps its state)",
+				name, returned, after.State, after.StateSince, after.Reason, tc.want)
 		}
 	}
 }

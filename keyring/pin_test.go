@@ -9,22 +9,23 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-func TestAJoinerTrustsAControlNodeUnderThePinnedRoot(t *testing.T) {
+func TestVerifyPinnedAcceptsControlNodeUnderPinnedRoot(t *testing.T) {
 	t.Parallel()
 	c := newCA(t)
 	leaf := c.node(t, "n-1", true)
+
 	for name, at := range map[string]time.Time{
 		"now": now, "a clock that lags": now.Add(-5*time.Minute - 59*time.Second),
 		"a clock that leads": now.Add(24*time.Hour + 59*time.Second),
 	} {
 		id, err := keyring.VerifyPinned([]*x509.Certificate{leaf, c.Certificate}, keyring.Pin(c.Certificate), at)
 		if err != nil || id.Node != "n-1" || id.Region != "eu-west" {
-			t.Errorf("%s: %v, %v", name, id, err)
+			t.Errorf("%s: VerifyPinned = %v, %v; want node n-1 in eu-west", name, id, err)
 		}
 	}
 }
 
-func TestVerifyPinnedRefuses(t *testing.T) {
+func TestVerifyPinnedRejectsInvalidChains(t *testing.T) {
 	t.Parallel()
 	c, other := newCA(t), newCA(t)
 	control := c.node(t, "n-1", true)
@@ -33,6 +34,7 @@ func TestVerifyPinnedRefuses(t *testing.T) {
 	for range 10 {
 		many = append(many, c.Certificate)
 	}
+
 	for name, tc := range map[string]struct {
 		chain    chain
 		pin      [32]byte
@@ -63,22 +65,24 @@ func TestVerifyPinnedRefuses(t *testing.T) {
 	}
 }
 
-func TestAPinOutlivesAChangeOfCA(t *testing.T) {
+func TestPinRemainsValidAfterCARotation(t *testing.T) {
 	t.Parallel()
 	old, next := newCA(t), newCA(t)
 	cross, err := keyring.CrossSign(old.Authority, old.key, next.Authority, now)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	leaf := next.node(t, "n-1", true)
 	for name, pin := range map[string][32]byte{"old": keyring.Pin(old.Certificate),
 		"next": keyring.Pin(next.Certificate)} {
 		if _, err := keyring.VerifyPinned([]*x509.Certificate{leaf, next.Certificate, cross, old.Certificate},
 			pin, now); err != nil {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("VerifyPinned with the pin of the %s CA: %v", name, err)
 		}
 	}
+
 	if _, err := keyring.CrossSign(old.Authority, next.key, next.Authority, now); !fault.Is(err, fault.Invalid) {
-		t.Errorf("cross-signed by a foreign key: %v", err)
+		t.Errorf("CrossSign with another CA's private key: got error %v, want Invalid", err)
 	}
 }

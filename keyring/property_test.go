@@ -11,12 +11,12 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// Whatever is done to a key, in whatever order: no path leaves revoked, uses never exceed the maximum, and
-// each edge that is taken is one of docs/protocols.md.
+// After any sequence of operations, a revoked key stays revoked, its uses never exceed the maximum, and
+// every state transition is one that docs/protocols.md lists.
 func TestKeyInvariantsUnderRandomOperations(t *testing.T) {
 	t.Parallel()
 	allowed := map[keyring.KeyState][]keyring.KeyState{
-		// Activate and resume pass through active to what time makes of it at once.
+		// Activating or resuming a key that is already expired or used up goes directly to that state.
 		keyring.KeyPending: {keyring.KeyActive, keyring.KeyExpired, keyring.KeyExhausted, keyring.KeyRevoked},
 		keyring.KeyActive: {keyring.KeySuspended, keyring.KeyExhausted, keyring.KeyExpired, keyring.KeyRetiring,
 			keyring.KeyRetired, keyring.KeyRevoked},
@@ -28,6 +28,7 @@ func TestKeyInvariantsUnderRandomOperations(t *testing.T) {
 		keyring.KeyRetired:  {keyring.KeyRevoked},
 		keyring.KeyRevoked:  {},
 	}
+
 	rapid.Check(t, func(rt *rapid.T) {
 		at := now
 		maxUses := rapid.Uint32Range(0, 4).Draw(rt, "max uses")
@@ -37,27 +38,30 @@ func TestKeyInvariantsUnderRandomOperations(t *testing.T) {
 		})
 		first, before := k, k
 		var joined []string
+
 		step := func(do func() (keyring.Key, error)) func(*rapid.T) {
 			return func(*rapid.T) {
 				before = k
 				if after, err := do(); err == nil {
 					k = after
 				} else if after.State != before.State || after.Uses != before.Uses {
-					rt.Fatalf("an error (%v) moved the key from %s to %s", err, before.State, after.State)
+					rt.Fatalf("a failed operation (%v) changed the key's state or uses: state was %s, is %s; want no change",
+						err, before.State, after.State)
 				}
 			}
 		}
+
 		rt.Repeat(map[string]func(*rapid.T){
 			"time passes": func(rt *rapid.T) {
 				at = at.Add(time.Duration(rapid.IntRange(0, 20).Draw(rt, "hours")) * time.Hour)
 			},
 			"join": step(func() (keyring.Key, error) {
 				node := fmt.Sprint("n-", len(joined))
-				after, err := keyring.AdmitJoin(k, facts(func(f *keyring.JoinFacts) { f.Now, f.Node = at, node }))
+				after, err := keyring.AdmitJoin(k, joinFacts(func(f *keyring.JoinFacts) { f.Now, f.Node = at, node }))
 				if err == nil {
 					joined = append(joined, node)
 					if before.State != keyring.KeyActive && before.State != keyring.KeyRetiring {
-						rt.Fatalf("a %s key admitted a node", before.State)
+						rt.Fatalf("a key in state %s admitted a node, want only active and retiring keys to admit nodes", before.State)
 					}
 				}
 				return after, err
@@ -93,28 +97,29 @@ func TestKeyInvariantsUnderRandomOperations(t *testing.T) {
 			}),
 			"": func(rt *rapid.T) {
 				if k.State != before.State && !slices.Contains(allowed[before.State], k.State) {
-					rt.Fatalf("%s → %s", before.State, k.State)
+					rt.Fatalf("key moved from %s to %s, which is not an allowed transition", before.State, k.State)
 				}
 				if k.MaxUses != 0 && k.Uses > k.MaxUses {
-					rt.Fatalf("%d uses of %d", k.Uses, k.MaxUses)
+					rt.Fatalf("key uses = %d, want at most %d", k.Uses, k.MaxUses)
 				}
 				if len(joined) != int(k.Uses) {
-					rt.Fatalf("%d uses for %d joins", k.Uses, len(joined))
+					rt.Fatalf("key uses = %d, want %d, one for each join", k.Uses, len(joined))
 				}
 				if k.NeedsApproval && k.State != keyring.KeyPending && k.State != keyring.KeyRevoked &&
 					k.ApprovedBy != "ben" {
-					rt.Fatalf("it is %s, approved by %q, and ana asked for it", k.State, k.ApprovedBy)
+					rt.Fatalf("key that needs approval is %s with ApprovedBy = %q, want approval by ben because ana requested it",
+						k.State, k.ApprovedBy)
 				}
 				if k.ID != first.ID || k.MaxUses != first.MaxUses || k.ExpiresAt != first.ExpiresAt {
-					rt.Fatal("its identity or scope changed")
+					rt.Fatal("the key's ID, MaxUses or ExpiresAt changed, want them constant")
 				}
 			},
 		})
 	})
 }
 
-// Whatever is done to a node: no path leaves revoked, none brings one back that has left, the parent never
-// changes, and from quarantine only an operator's release or a revocation leads out.
+// After any sequence of operations, a revoked node stays revoked, a node that has left never returns, and
+// the node's provisioning key never changes. Only an operator's release or a revocation ends a quarantine.
 func TestNodeInvariantsUnderRandomOperations(t *testing.T) {
 	t.Parallel()
 	from, to, err := keyring.RotateKey(issued(t, nil),
@@ -122,6 +127,7 @@ func TestNodeInvariantsUnderRandomOperations(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	rapid.Check(t, func(rt *rapid.T) {
 		at := now
 		n := enrolled(t, from, "a")
@@ -134,6 +140,7 @@ func TestNodeInvariantsUnderRandomOperations(t *testing.T) {
 				}
 			}
 		}
+
 		rt.Repeat(map[string]func(*rapid.T){
 			"time passes": func(rt *rapid.T) {
 				at = at.Add(time.Duration(rapid.IntRange(0, 48).Draw(rt, "hours")) * time.Hour)
@@ -174,34 +181,35 @@ func TestNodeInvariantsUnderRandomOperations(t *testing.T) {
 			"": func(rt *rapid.T) {
 				switch moved := n.State != before.State; {
 				case moved && before.State == keyring.NodeRevoked:
-					rt.Fatalf("revoked → %s", n.State)
+					rt.Fatalf("revoked node became %s, want it to stay revoked", n.State)
 				case moved && before.State == keyring.NodeLeft && n.State != keyring.NodeRevoked:
-					rt.Fatalf("left → %s", n.State)
+					rt.Fatalf("departed node became %s, want it to stay left or be revoked", n.State)
 				case moved && before.State == keyring.NodeQuarantined && n.State != keyring.NodeRevoked && !released:
-					rt.Fatalf("quarantined → %s without a release", n.State)
+					rt.Fatalf("quarantined node became %s without a release, want it to stay quarantined or be revoked", n.State)
 				}
 				if n.ProvisioningKey != from.ID {
-					rt.Fatal("the parent changed")
+					rt.Fatal("the node's ProvisioningKey changed, want it constant")
 				}
 			},
 		})
 	})
 }
 
-// Whatever is done to a node's session keys: at most one is active, at most one announced, and nothing
-// revives a revoked one.
+// After any sequence of operations, a node has at most one active and one announced session key, and a
+// revoked session key stays revoked.
 func TestSessionKeyInvariantsUnderRandomOperations(t *testing.T) {
 	t.Parallel()
-	n := in(enrolled(t, issued(t, nil), "a"), keyring.NodeActive)
+	n := withNodeState(enrolled(t, issued(t, nil), "a"), keyring.NodeActive)
 	rapid.Check(t, func(rt *rapid.T) {
 		at := now
 		keys := map[string]*keyring.SigningKey{}
 		revoked := map[string]bool{}
+
 		pick := func(rt *rapid.T) *keyring.SigningKey {
 			return keys[keyring.SigningKID(keyring.SigningSession,
 				public(fmt.Sprint("s", rapid.IntRange(0, 4).Draw(rt, "key"))))]
 		}
-		on := func(do func(k keyring.SigningKey) ([]keyring.SigningKey, error)) func(*rapid.T) {
+		onRandomKey := func(do func(k keyring.SigningKey) ([]keyring.SigningKey, error)) func(*rapid.T) {
 			return func(rt *rapid.T) {
 				k := pick(rt)
 				if k == nil {
@@ -216,9 +224,10 @@ func TestSessionKeyInvariantsUnderRandomOperations(t *testing.T) {
 				}
 			}
 		}
-		one := func(k keyring.SigningKey, err error) ([]keyring.SigningKey, error) {
+		asKeySlice := func(k keyring.SigningKey, err error) ([]keyring.SigningKey, error) {
 			return []keyring.SigningKey{k}, err
 		}
+
 		rt.Repeat(map[string]func(*rapid.T){
 			"announce": func(rt *rapid.T) {
 				k, err := keyring.AnnounceSessionKey(n, public(fmt.Sprint("s", rapid.IntRange(0, 4).Draw(rt, "key"))),
@@ -228,40 +237,41 @@ func TestSessionKeyInvariantsUnderRandomOperations(t *testing.T) {
 				}
 			},
 			"time passes": func(*rapid.T) { at = at.Add(40 * time.Minute) },
-			"promote": on(func(k keyring.SigningKey) ([]keyring.SigningKey, error) {
+			"promote": onRandomKey(func(k keyring.SigningKey) ([]keyring.SigningKey, error) {
 				return keyring.Promote(k,
 					keys, at)
 			}),
-			"stop": on(func(k keyring.SigningKey) ([]keyring.SigningKey, error) {
-				return one(keyring.StopSigning(k,
+			"stop": onRandomKey(func(k keyring.SigningKey) ([]keyring.SigningKey, error) {
+				return asKeySlice(keyring.StopSigning(k,
 					at))
 			}),
-			"sweep": on(func(k keyring.SigningKey) ([]keyring.SigningKey, error) {
+			"sweep": onRandomKey(func(k keyring.SigningKey) ([]keyring.SigningKey, error) {
 				after, _ := keyring.SweepSigningKey(k, k.StateSince, at)
-				return one(after, nil)
+				return asKeySlice(after, nil)
 			}),
-			"destroy": on(
+			"destroy": onRandomKey(
 				func(k keyring.SigningKey) ([]keyring.SigningKey, error) {
-					return one(keyring.DestroySigningKey(k,
+					return asKeySlice(keyring.DestroySigningKey(k,
 						at))
 				}),
-			"revoke": on(func(k keyring.SigningKey) ([]keyring.SigningKey, error) {
+			"revoke": onRandomKey(func(k keyring.SigningKey) ([]keyring.SigningKey, error) {
 				after, err := keyring.RevokeSigningKey(k, "", at)
 				if err == nil {
 					revoked[k.KID] = true
 				}
-				return one(after, err)
+				return asKeySlice(after, err)
 			}),
 			"": func(rt *rapid.T) {
 				count := map[keyring.SigningState]int{}
 				for _, k := range keys {
 					count[k.State]++
 					if revoked[k.KID] && k.State != keyring.SigningRevoked {
-						rt.Fatalf("revoked → %s", k.State)
+						rt.Fatalf("revoked session key became %s, want it to stay revoked", k.State)
 					}
 				}
 				if count[keyring.SigningActive] > 1 || count[keyring.SigningAnnounced] > 1 {
-					rt.Fatalf("%d active, %d announced", count[keyring.SigningActive], count[keyring.SigningAnnounced])
+					rt.Fatalf("node has %d active and %d announced session keys, want at most one of each",
+						count[keyring.SigningActive], count[keyring.SigningAnnounced])
 				}
 			},
 		})

@@ -16,13 +16,15 @@ func TestPublicKeyTextRoundTrips(t *testing.T) {
 	t.Parallel()
 	text := keyring.PublicKeyText(public("key"))
 	if want := fmt.Sprintf("%s %x", keyring.KeyID(public("key")), []byte(public("key"))); text != want {
-		t.Errorf("%q, want %q", text, want)
+		t.Errorf("PublicKeyText = %q, want %q", text, want)
 	}
+
 	for _, in := range []string{text, text + "\n", strings.ToUpper(text[17:]), "  " + text[17:]} {
 		if got, err := keyring.ParsePublicKey(in); err != nil || !got.Equal(public("key")) {
-			t.Errorf("%q: %x, %v", in, got, err)
+			t.Errorf("ParsePublicKey(%q) = %x, %v; want the original key", in, got, err)
 		}
 	}
+
 	secret, err := keyring.GenerateKey([32]byte{1}, nil)
 	if err != nil {
 		t.Fatal(err)
@@ -39,13 +41,13 @@ func TestPublicKeyTextRoundTrips(t *testing.T) {
 		_, err := keyring.ParsePublicKey(tc.in)
 		wantRefusal(t, err, fault.Invalid, tc.wantText)
 		if strings.Contains(fmt.Sprint(err), secret.String()) {
-			t.Errorf("%s: the error shows the key", name)
+			t.Errorf("%s: the error contains the secret key, want it omitted", name)
 		}
 	}
 }
 
-// For a point of low order a signature needs no private key: 64 zero bytes, or nearly, will do for one
-// message of a few.
+// A low-order point is unsafe as a public key, because signatures can be forged without a private key: 64
+// zero bytes, or nearly, verify for a good share of all messages.
 func TestWeakPublicKeyIsRejected(t *testing.T) {
 	t.Parallel()
 	for _, y := range []string{
@@ -63,15 +65,18 @@ func TestWeakPublicKeyIsRejected(t *testing.T) {
 				t.Fatal(err)
 			}
 			pub[31] |= sign
+
 			_, err = keyring.IssueKey(keyring.KeyRequest{PublicKey: pub, Name: "edge",
 				Grants: []keyring.Role{keyring.RoleProxy}, Now: now})
 			wantRefusal(t, err, fault.Invalid, "low-order")
 		}
 	}
-	// Why: the signature (R = the identity, S = 0) holds under the identity for whatever message.
+
+	// The check is needed because the library accepts the signature (R = identity, S = 0) under the identity
+	// point for any message.
 	identity, _ := hex.DecodeString("0100000000000000000000000000000000000000000000000000000000000000")
 	if !ed25519.Verify(identity, []byte("let me in"), append(bytes.Clone(identity), make([]byte, 32)...)) {
-		t.Error("the library refuses such keys by now: the check can go")
+		t.Error("ed25519.Verify now rejects low-order keys itself, so the check in IssueKey can be removed")
 	}
 }
 
@@ -80,6 +85,7 @@ func FuzzParsePublicKey(f *testing.F) {
 	f.Add(hex.EncodeToString(public("key")))
 	f.Add("iapk_")
 	f.Add("a b")
+
 	f.Fuzz(func(t *testing.T, in string) {
 		pub, err := keyring.ParsePublicKey(in)
 		if err != nil {
@@ -88,8 +94,9 @@ func FuzzParsePublicKey(f *testing.F) {
 			}
 			return
 		}
+
 		if again, err := keyring.ParsePublicKey(keyring.PublicKeyText(pub)); err != nil || !again.Equal(pub) {
-			t.Fatalf("%x, then %x, %v", pub, again, err)
+			t.Fatalf("public key %x parsed back from its text as %x, %v; want the same key", pub, again, err)
 		}
 	})
 }

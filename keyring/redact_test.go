@@ -9,8 +9,9 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// gives reports which part of the vector's body a text gives away: 16 characters in a row of it.
-func gives(text string) string {
+// leakedSecretPart returns the first 16 consecutive characters of the test vector's secret that appear in
+// text, or "" if there are none.
+func leakedSecretPart(text string) string {
 	body := vector[len("iapk_")+17:]
 	for i := range len(body) - 15 {
 		if strings.Contains(text, body[i:i+16]) {
@@ -20,7 +21,7 @@ func gives(text string) string {
 	return ""
 }
 
-func TestRedactHidesAKeyAndKeepsItsID(t *testing.T) {
+func TestRedactHidesSecretAndKeepsKeyID(t *testing.T) {
 	t.Parallel()
 	const hidden = "iapk_kzdvvj2umnduyauf_[redacted]"
 	for name, tc := range map[string]struct{ in, want string }{
@@ -48,22 +49,22 @@ func TestRedactHidesAKeyAndKeepsItsID(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			if got := keyring.Redact(tc.in); got != tc.want {
-				t.Errorf("%s", got)
+				t.Errorf("Redact = %q, want %q", got, tc.want)
 			}
+
 			id, found := keyring.FindSecret(tc.in)
 			if found != (tc.want != tc.in) {
-				t.Errorf("found: %v", found)
+				t.Errorf("FindSecret(%q) found = %v, want true exactly if Redact changes the text", tc.in, found)
 			}
 			if wantID := strings.Contains(tc.want, "kzdvvj2umnduyauf"); found && (id == "kzdvvj2umnduyauf") != wantID {
-				t.Errorf("found by the id %q", id)
+				t.Errorf("FindSecret returned ID %q, want it to be the key's ID = %v", id, wantID)
 			}
 		})
 	}
 }
 
-// Whatever one mistake makes of a key behind its prefix, and however it is quoted, no part of the secret is
-// shown.
-func TestRedactHidesADamagedKey(t *testing.T) {
+// A key with any single typo after its prefix is still redacted completely, however it is quoted.
+func TestRedactHidesMistypedKey(t *testing.T) {
 	tier.LongWithoutRace(t)
 
 	t.Parallel()
@@ -72,15 +73,16 @@ func TestRedactHidesADamagedKey(t *testing.T) {
 		for _, c := range "-_ \n\t.,;:/\\\"'`=+é\x00" {
 			damaged = append(damaged, vector[:at]+string(c)+vector[at:], vector[:at]+string(c)+vector[at+1:])
 		}
+
 		for _, in := range damaged {
 			for _, quoted := range []string{in, fmt.Sprintf("key %q: unknown", in), fmt.Sprintf("key=%s", in),
 				"   3 |   key: \"" + in + "\"\n              ^"} {
 				shown := keyring.Redact(quoted)
-				if part := gives(shown); part != "" {
-					t.Fatalf("%q shows %s of the secret", shown, part)
+				if part := leakedSecretPart(shown); part != "" {
+					t.Fatalf("redacted text %q leaks %s of the secret", shown, part)
 				}
 				if again := keyring.Redact(shown); again != shown {
-					t.Fatalf("%q is hidden twice, as %q", shown, again)
+					t.Fatalf("redacting %q again gave %q, want it unchanged", shown, again)
 				}
 			}
 		}
@@ -90,16 +92,18 @@ func TestRedactHidesADamagedKey(t *testing.T) {
 func FuzzRedact(f *testing.F) {
 	f.Add("open ", ": no such file")
 	f.Add("iapk_", "_")
+
 	f.Fuzz(func(t *testing.T, before, after string) {
-		if gives(before) != "" || gives(after) != "" {
+		if leakedSecretPart(before) != "" || leakedSecretPart(after) != "" {
 			return
 		}
+
 		shown := keyring.Redact(before + vector + after)
-		if part := gives(shown); part != "" {
-			t.Errorf("%q shows %s of the secret", shown, part)
+		if part := leakedSecretPart(shown); part != "" {
+			t.Errorf("redacted text %q leaks %s of the secret", shown, part)
 		}
 		if again := keyring.Redact(shown); again != shown {
-			t.Errorf("%q is hidden twice, as %q", shown, again)
+			t.Errorf("redacting %q again gave %q, want it unchanged", shown, again)
 		}
 	})
 }

@@ -17,11 +17,11 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// history is a mesh whose records are changed step by step.
-type history struct{ keyring.Contents }
+// meshRecords holds the replicated records of a mesh, with helpers that change them step by step.
+type meshRecords struct{ keyring.Contents }
 
-func newHistory() *history {
-	h := &history{keyring.Contents{
+func newMeshRecords() *meshRecords {
+	h := &meshRecords{keyring.Contents{
 		Mesh: keyring.Mesh{ID: "m-1"}, Keys: map[string]*keyring.Key{}, Nodes: map[string]*keyring.Node{},
 		Admins:      map[string]*keyring.Admin{},
 		SigningKeys: map[string]*keyring.SigningKey{},
@@ -32,23 +32,23 @@ func newHistory() *history {
 	return h
 }
 
-func (h *history) admin(id string, revoked time.Time) {
+func (h *meshRecords) admin(id string, revoked time.Time) {
 	h.Admins[id] = &keyring.Admin{ID: id, Name: id, ExpiresAt: now.Add(keyring.AdminLife), RevokedAt: revoked}
 }
 
-func (h *history) key(id string, s keyring.KeyState) {
+func (h *meshRecords) key(id string, s keyring.KeyState) {
 	h.Keys[id] = &keyring.Key{ID: id, State: s, ExpiresAt: now.Add(time.Hour)}
 }
 
-func (h *history) node(id string, s keyring.NodeState, roles ...keyring.Role) {
+func (h *meshRecords) node(id string, s keyring.NodeState, roles ...keyring.Role) {
 	h.Nodes[id] = &keyring.Node{ID: id, State: s, Roles: roles}
 }
 
-func (h *history) session(kid, node string, s keyring.SigningState) {
+func (h *meshRecords) session(kid, node string, s keyring.SigningState) {
 	h.SigningKeys[kid] = &keyring.SigningKey{KID: kid, Kind: keyring.SigningSession, Node: node, State: s}
 }
 
-func (h *history) revoke(kind keyring.RevocationKind, value string, block bool) {
+func (h *meshRecords) revoke(kind keyring.RevocationKind, value string, block bool) {
 	r := keyring.Revocation{Kind: kind, Value: value, Block: block, At: now}
 	if !block {
 		r.ExpiresAt = now.Add(keyring.MaxSession)
@@ -57,18 +57,18 @@ func (h *history) revoke(kind keyring.RevocationKind, value string, block bool) 
 }
 
 // clone copies the records, as a snapshot does.
-func (h *history) clone() *keyring.Contents {
+func (h *meshRecords) clone() *keyring.Contents {
 	c := h.Contents
-	c.Keys, c.Nodes, c.Admins, c.SigningKeys = copied(c.Keys), copied(c.Nodes), copied(c.Admins),
-		copied(c.SigningKeys)
+	c.Keys, c.Nodes, c.Admins, c.SigningKeys = cloneRecordMap(c.Keys), cloneRecordMap(c.Nodes), cloneRecordMap(c.Admins),
+		cloneRecordMap(c.SigningKeys)
 	c.Revocations = map[keyring.RevocationKind]map[string]*keyring.Revocation{}
 	for kind, values := range h.Revocations {
-		c.Revocations[kind] = copied(values)
+		c.Revocations[kind] = cloneRecordMap(values)
 	}
 	return &c
 }
 
-func copied[V any](m map[string]*V) map[string]*V {
+func cloneRecordMap[V any](m map[string]*V) map[string]*V {
 	out := make(map[string]*V, len(m))
 	for id, v := range m {
 		fresh := *v
@@ -82,11 +82,12 @@ func restoration(kept ...string) *keyring.Restoration {
 		By: "u-root", Kept: kept}
 }
 
-func TestRestoredStates(t *testing.T) {
+func TestPlanRestoreMergesSnapshotWithCurrentState(t *testing.T) {
 	t.Parallel()
 	r := restoration("n-kept")
-	snapshot, present := newHistory(), newHistory()
-	for id, states := range map[string][2]keyring.KeyState{ // in the snapshot, now
+	snapshot, present := newMeshRecords(), newMeshRecords()
+
+	for id, states := range map[string][2]keyring.KeyState{ // state in the snapshot, then current state
 		"k-active":          {keyring.KeyActive, keyring.KeyActive},
 		"k-revoked-since":   {keyring.KeyActive, keyring.KeyRevoked},
 		"k-revoked-before":  {keyring.KeyRevoked, keyring.KeyActive},
@@ -103,6 +104,7 @@ func TestRestoredStates(t *testing.T) {
 			present.key(id, states[1])
 		}
 	}
+
 	for id, states := range map[string][2]keyring.NodeState{
 		"n-active": {keyring.NodeActive, keyring.NodeActive}, "n-kept": {keyring.NodeActive, keyring.NodeActive},
 		"n-revoked-since":     {keyring.NodeActive, keyring.NodeRevoked},
@@ -118,6 +120,7 @@ func TestRestoredStates(t *testing.T) {
 			present.node(id, states[1], keyring.RoleProxy)
 		}
 	}
+
 	snapshot.admin("u-gone", time.Time{})
 	present.admin("u-gone", now)
 	present.admin("u-new", time.Time{})
@@ -126,7 +129,7 @@ func TestRestoredStates(t *testing.T) {
 	snapshot.session("s-old", "n-active", keyring.SigningActive)
 	present.session("s-mine", "n-revoked-since", keyring.SigningActive)
 	present.revoke(keyring.RevokeSubject, "dev/eve", true)
-	snapshot.revoke(keyring.RevokeSubject, "dev/mallory", true) // lifted since
+	snapshot.revoke(keyring.RevokeSubject, "dev/mallory", true) // this block was lifted after the snapshot
 	snapshot.revoke(keyring.RevokeSubject, "dev/eve", false)
 
 	got := keyring.PlanRestore(keyring.RestoreFacts{Present: present.clone(), Snapshot: snapshot.clone(),
@@ -138,6 +141,7 @@ func TestRestoredStates(t *testing.T) {
 	for id, n := range got.Nodes {
 		nodes[id] = n.State
 	}
+
 	wantKeys := map[string]keyring.KeyState{
 		"k-active": keyring.KeySuspended, "k-revoked-since": keyring.KeyRevoked,
 		"k-revoked-before": keyring.KeyRevoked, "k-suspended-since": keyring.KeySuspended,
@@ -165,19 +169,21 @@ func TestRestoredStates(t *testing.T) {
 			t.Errorf("%s (-want +got):\n%s", what, diff)
 		}
 	}
+
 	if got.Admins["u-gone"].RevokedAt.IsZero() || got.Admins["u-new"].RevokedAt.IsZero() ||
 		!got.Admins["u-root"].RevokedAt.IsZero() {
-		t.Errorf("administrators: %v", got.Admins)
+		t.Errorf("administrators = %v, want u-gone and u-new revoked and u-root not revoked", got.Admins)
 	}
 	if got.SigningKeys["s-revoked"].State != keyring.SigningRevoked ||
 		got.SigningKeys["s-mine"].State != keyring.SigningRevoked || got.SigningKeys["s-old"] != nil {
-		t.Errorf("signing keys: %v", got.SigningKeys)
+		t.Errorf("signing keys = %v, want s-revoked and s-mine revoked and s-old absent", got.SigningKeys)
 	}
 	for _, who := range []string{"dev/eve", "dev/mallory"} {
 		if rev := got.Revocations[keyring.RevokeSubject][who]; rev == nil || !rev.Block || !rev.ExpiresAt.IsZero() {
-			t.Errorf("%s is not blocked: %v", who, rev)
+			t.Errorf("revocation of %s = %v, want a block that never expires", who, rev)
 		}
 	}
+
 	var refused []string
 	for _, d := range got.Refused {
 		refused = append(refused, fmt.Sprintf("%s %s %s", d.Kind, d.Value, d.Source))
@@ -188,14 +194,15 @@ func TestRestoredStates(t *testing.T) {
 		"node n-new state", "node n-quarantined-since state", "node n-revoked-since state", "user dev/eve state",
 	}
 	if diff := cmp.Diff(want, refused); diff != "" {
-		t.Errorf("stays refused (-want +got):\n%s", diff)
+		t.Errorf("denials that survive the restore mismatch (-want +got):\n%s", diff)
 	}
 }
 
-// Nothing is left but the snapshot and what others remember.
+// The current state is lost, so the restore has only the snapshot and the denials reported by the audit log
+// and by nodes.
 func TestRestoreWithoutCurrentState(t *testing.T) {
 	t.Parallel()
-	snapshot := newHistory()
+	snapshot := newMeshRecords()
 	snapshot.key("k-1", keyring.KeyActive)
 	snapshot.key("k-2", keyring.KeyActive)
 	snapshot.node("n-control", keyring.NodeQuarantined, keyring.RoleControl)
@@ -205,6 +212,7 @@ func TestRestoreWithoutCurrentState(t *testing.T) {
 	snapshot.session("s-control", "n-control", keyring.SigningActive)
 	snapshot.session("s-proxy", "n-proxy", keyring.SigningActive)
 	snapshot.admin("u-gone", time.Time{})
+
 	got := keyring.PlanRestore(keyring.RestoreFacts{
 		Snapshot: snapshot.clone(), Restoration: restoration("n-self"), ControlLeaves: true, Now: now,
 		Denials: []keyring.Denial{
@@ -213,40 +221,44 @@ func TestRestoreWithoutCurrentState(t *testing.T) {
 			{Kind: keyring.DenyAdmin, Value: "u-gone", Source: keyring.FromAuditLog},
 			{Kind: keyring.DenySubject, Value: "dev/eve", Block: true, Source: "node/n-9"},
 			{Kind: keyring.DenySession, Value: "old", At: now.Add(-48 * time.Hour)},
-			{Kind: keyring.DenySubject, Value: "service/ci", At: now.Add(-48 * time.Hour)}, // whose tokens live longer
+			{Kind: keyring.DenySubject, Value: "service/ci", At: now.Add(-48 * time.Hour)}, // still applies, because service tokens live longer
 			{Kind: keyring.DenyKey, Value: "k-unknown"},
 		},
 	})
+
 	switch {
 	case got.Keys["k-1"].State != keyring.KeySuspended, got.Keys["k-2"].State != keyring.KeyRevoked,
 		got.Keys["k-unknown"] != nil:
-		t.Errorf("keys: %v", got.Keys)
+		t.Errorf("keys = %v, want k-1 suspended, k-2 revoked and k-unknown absent", got.Keys)
 	case got.Nodes["n-control"].State != keyring.NodeLeft, got.Nodes["n-self"].State != keyring.NodeActive,
 		got.Nodes["n-proxy"].State != keyring.NodeQuarantined, got.Nodes["n-thief"].State != keyring.NodeRevoked:
-		t.Errorf("nodes: %v", got.Nodes)
+		t.Errorf("nodes = %v, want n-control left, n-self active, n-proxy quarantined and n-thief revoked", got.Nodes)
 	case got.SigningKeys["s-control"].State != keyring.SigningVerifyOnly,
 		got.SigningKeys["s-proxy"].State != keyring.SigningActive:
-		t.Errorf("signing keys: %v", got.SigningKeys)
+		t.Errorf("signing keys = %v, want s-control verify-only and s-proxy active", got.SigningKeys)
 	case got.Admins["u-gone"].RevokedAt.IsZero():
-		t.Error("an administrator whom the audit log remembers as revoked counts")
+		t.Error("administrator u-gone is not revoked, although the audit log reports the revocation")
 	case !got.Revocations[keyring.RevokeSubject]["dev/eve"].Block,
 		got.Revocations[keyring.RevokeSubject]["service/ci"] == nil,
 		got.Revocations[keyring.RevokeSession]["old"] != nil:
-		t.Errorf("revocations: %v", got.Revocations)
+		t.Errorf("revocations = %v, want dev/eve blocked, service/ci revoked and the expired session revocation dropped",
+			got.Revocations)
 	}
 	if len(got.List.Nodes) != 1 || len(got.List.Keys) != 1 || len(got.Refused) != 5 {
-		t.Errorf("list %v, refused %v", got.List, got.Refused)
+		t.Errorf("restore list = %v and refused = %v, want 1 node and 1 key listed and 5 denials", got.List, got.Refused)
 	}
 }
 
-// Whatever was done in whatever order, no older snapshot un-revokes or un-blocks anything, neither before nor
-// after its whole list is confirmed; and what it made is a fixed point.
+// After any sequence of changes, restoring an older snapshot never undoes a revocation or block, either
+// before or after the whole restore list is confirmed. Repeating the restore on its own result changes
+// nothing.
 func TestRestoreNeverUndoesRevocation(t *testing.T) {
 	t.Parallel()
 	rapid.Check(t, func(rt *rapid.T) {
-		h := newHistory()
+		h := newMeshRecords()
 		var snapshots []*keyring.Contents
 		ids := func(what string) string { return what + fmt.Sprint(rapid.IntRange(0, 3).Draw(rt, what)) }
+
 		rt.Repeat(map[string]func(*rapid.T){
 			"": func(*rapid.T) {},
 			"key": func(rt *rapid.T) {
@@ -289,41 +301,46 @@ func TestRestoreNeverUndoesRevocation(t *testing.T) {
 			"lift":           func(rt *rapid.T) { delete(h.Revocations[keyring.RevokeSubject], ids("dev/")) },
 			"save":           func(*rapid.T) { snapshots = append(snapshots, h.clone()) },
 		})
+
 		if len(snapshots) == 0 {
 			return
 		}
 		snapshot := rapid.SampledFrom(snapshots).Draw(rt, "snapshot")
 		var kept []string
-		for _, id := range slices.Sorted(maps.Keys(h.Nodes)) { // in an order that can be drawn again
+		for _, id := range slices.Sorted(maps.Keys(h.Nodes)) { // sorted, so that rapid can replay the draws
 			if n := h.Nodes[id]; n.Trusted() && n.HasRole(keyring.RoleControl) && rapid.Bool().Draw(rt, "votes") {
 				kept = append(kept, id)
 			}
 		}
+
 		r := restoration(kept...)
 		facts := keyring.RestoreFacts{Present: h.clone(), Snapshot: snapshot, Restoration: r,
 			ControlLeaves: rapid.Bool().Draw(rt, "departs"), Now: now}
 		got := keyring.PlanRestore(facts)
-		neverAccepts(rt, "before the confirmation", &h.Contents, &got.Contents)
+		checkRefusalsPreserved(rt, "before the confirmation", &h.Contents, &got.Contents)
 		for id, n := range got.Nodes {
 			if n.Trusted() && !slices.Contains(kept, id) {
-				rt.Fatalf("node %s is %s before the confirmation", id, n.State)
+				rt.Fatalf("node %s is %s before the confirmation, want only kept nodes trusted", id, n.State)
 			}
 		}
 		for id, k := range got.Keys {
 			if k.State == keyring.KeyActive || k.State == keyring.KeyPending || k.State == keyring.KeyRetiring {
-				rt.Fatalf("key %s is %s before the confirmation", id, k.State)
+				rt.Fatalf("key %s is %s before the confirmation, want no active, pending or retiring key", id, k.State)
 			}
 		}
+
 		r.List = got.List
 		again := keyring.PlanRestore(keyring.RestoreFacts{Present: &got.Contents, Snapshot: snapshot,
 			Restoration: r, ControlLeaves: facts.ControlLeaves, Now: now})
 		if diff := cmp.Diff(got.Contents, again.Contents); diff != "" {
-			rt.Fatalf("what it made is no fixed point:\n%s", diff)
+			rt.Fatalf("repeating the restore changed the result (-first +second):\n%s", diff)
 		}
+
 		pending := r.Pending(&got.Contents)
 		if diff := cmp.Diff(got.List, pending); diff != "" {
-			rt.Fatalf("pending is not what was listed:\n%s", diff)
+			rt.Fatalf("Pending differs from the restore list (-list +pending):\n%s", diff)
 		}
+
 		for _, held := range pending.Keys {
 			k, err := keyring.ReleaseHeldKey(*got.Keys[held.ID], held, r, now)
 			if err != nil {
@@ -338,79 +355,93 @@ func TestRestoreNeverUndoesRevocation(t *testing.T) {
 			}
 			got.Nodes[held.ID] = &n
 		}
-		neverAccepts(rt, "after the confirmation", &h.Contents, &got.Contents)
+		checkRefusalsPreserved(rt, "after the confirmation", &h.Contents, &got.Contents)
 	})
 }
 
-// neverAccepts demands that whatever the one state refuses, the other does. What a state does not know, it
-// has not refused on purpose.
-func neverAccepts(rt *rapid.T, when string, before, after *keyring.Contents) {
+// checkRefusalsPreserved checks that the after state refuses everything that the before state refuses. A
+// record that is unknown to a state does not count as deliberately refused.
+func checkRefusalsPreserved(rt *rapid.T, when string, before, after *keyring.Contents) {
 	for id, k := range before.Keys {
 		if after.Keys[id] == nil {
-			rt.Fatalf("%s: key %s is gone", when, id)
+			rt.Fatalf("%s: key %s is missing, want it kept", when, id)
 		}
-		if s := after.Keys[id].State; k.State == keyring.KeyRevoked && s != keyring.KeyRevoked || !opens(k.State) &&
-			opens(s) {
-			rt.Fatalf("%s: key %s was %s and is %s", when, id, k.State, s)
+		if s := after.Keys[id].State; k.State == keyring.KeyRevoked && s != keyring.KeyRevoked || !keyStateAdmitsNodes(k.State) &&
+			keyStateAdmitsNodes(s) {
+			rt.Fatalf("%s: key %s changed from %s to %s, want it no more usable than before", when, id, k.State, s)
 		}
 	}
+
 	for id, n := range before.Nodes {
 		if got := after.Nodes[id]; got == nil || n.State == keyring.NodeRevoked &&
 			got.State != keyring.NodeRevoked || !n.Trusted() && got.Trusted() || !n.TokensCount() &&
 			got.TokensCount() && got.State != keyring.NodeLeft {
-			rt.Fatalf("%s: node %s was %s and is %v", when, id, n.State, got)
+			rt.Fatalf("%s: node %s changed from %s to %v, want it kept and no more trusted than before",
+				when, id, n.State, got)
 		}
 	}
+
 	for id, a := range before.Admins {
 		if got := after.Admins[id]; got == nil || !a.RevokedAt.IsZero() && got.RevokedAt.IsZero() {
-			rt.Fatalf("%s: administrator %s was revoked at %v and is %v", when, id, a.RevokedAt, got)
+			rt.Fatalf("%s: administrator %s (RevokedAt %v) became %v, want the record and any revocation kept",
+				when, id, a.RevokedAt, got)
 		}
 	}
+
 	for kid := range maps.Keys(after.SigningKeys) {
 		if k := before.SigningKeys[kid]; k == nil || !k.Verifies() && after.SigningKeys[kid].Verifies() {
-			rt.Fatalf("%s: signing key %s verifies", when, kid)
+			rt.Fatalf("%s: signing key %s was unknown or did not verify before the restore, and is present or verifies now",
+				when, kid)
 		}
 	}
+
 	for kind, values := range before.Revocations {
 		for value, r := range values {
 			if got := after.Revocations[kind][value]; got == nil || r.Block && !got.Block || !got.ExpiresAt.IsZero() &&
 				(r.ExpiresAt.IsZero() || got.ExpiresAt.Before(r.ExpiresAt)) {
-				rt.Fatalf("%s: %s %s was %v and is %v", when, kind, value, r, got)
+				rt.Fatalf("%s: revocation of %s %s changed from %v to %v, want it at least as strict as before",
+					when, kind, value, r, got)
 			}
 		}
 	}
 }
 
-func opens(s keyring.KeyState) bool { return s == keyring.KeyActive || s == keyring.KeyRetiring }
+func keyStateAdmitsNodes(s keyring.KeyState) bool {
+	return s == keyring.KeyActive || s == keyring.KeyRetiring
+}
 
 func TestRestorationClosesMeshAndFencesSessions(t *testing.T) {
 	t.Parallel()
 	c := &keyring.Contents{}
 	if c.Closed() != nil || c.Fenced(revision.Revision{Epoch: 1, Index: 9}) {
-		t.Error("a mesh that was never restored is closed")
+		t.Error("a mesh that was never restored is closed or fences sessions, want neither")
 	}
+
 	c.Restoration = restoration()
 	c.Restoration.SessionsFrom = revision.Revision{Epoch: 2}
 	for _, phase := range []keyring.RestorationPhase{keyring.RestorationRunning, keyring.RestorationAwaiting,
 		""} {
 		c.Restoration.Phase = phase
 		if !fault.Is(c.Closed(), fault.Unavailable) || !c.Fenced(revision.Revision{Epoch: 2, Index: 9}) {
-			t.Errorf("phase %q is open", phase)
+			t.Errorf("in restoration phase %q the mesh is open or accepts sessions, want it closed and all sessions fenced",
+				phase)
 		}
 	}
+
 	c.Restoration.Phase = keyring.RestorationConfirmed
 	if c.Closed() != nil || !c.Fenced(revision.Revision{Epoch: 1, Index: 1 << 60}) ||
 		c.Fenced(revision.Revision{Epoch: 2, Index: 1}) {
-		t.Error("confirmed: want sessions of before refused, and of after taken")
+		t.Error("after the confirmation, want the mesh open, sessions from before the restore fenced and later sessions accepted")
 	}
 }
 
-func TestRestorationStatements(t *testing.T) {
+func TestVerifyRestorationStatement(t *testing.T) {
 	t.Parallel()
 	pub, private, err := ed25519.GenerateKey(nil)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	digest := sha256.Sum256([]byte("file"))
 	good := keyring.RestorationStatement{
 		Mesh: "m-1", Kind: keyring.RestoreSnapshot, OldEpoch: 1, NewEpoch: 2, Digest: digest[:],
@@ -422,6 +453,7 @@ func TestRestorationStatements(t *testing.T) {
 	if err := good.Verify("m-1", 1, &admin, signature, now); err != nil {
 		t.Fatal(err)
 	}
+
 	revoked := admin
 	revoked.RevokedAt = now
 	for name, tc := range map[string]struct {
@@ -457,14 +489,14 @@ func TestRestorationStatements(t *testing.T) {
 			tc.change(&s)
 			defer func() { signature = kept }()
 			if err := s.Verify("m-1", 1, tc.admin, signature, now); !fault.Is(err, tc.kind) {
-				t.Errorf("%v, want %v", err, tc.kind)
+				t.Errorf("Verify returned error %v, want kind %v", err, tc.kind)
 			}
 		})
 	}
 }
 
-// A call carries few of them, and the mesh may be confirmed before the last: what must not be lost comes
-// first.
+// One call carries only a few denials, and the restore may be confirmed before the last call arrives, so
+// the most important denials must come first.
 func TestDenialsAreSortedBySeverityAndOmitSessions(t *testing.T) {
 	t.Parallel()
 	at := time.Now()
@@ -481,12 +513,13 @@ func TestDenialsAreSortedBySeverityAndOmitSessions(t *testing.T) {
 				"dev/z": {Kind: keyring.RevokeSubject, Value: "dev/z", Block: true, At: at}},
 		},
 	}
+
 	var got []string
 	for _, d := range c.Denials() {
 		got = append(got, string(d.Kind)+" "+d.Value)
 	}
 	if want := []string{"key k", "node n", "admin a", "signing-key s", "user dev/z",
 		"user dev/a"}; !slices.Equal(got, want) {
-		t.Errorf("%q, want %q", got, want)
+		t.Errorf("Denials = %q, want %q", got, want)
 	}
 }

@@ -12,8 +12,8 @@ import (
 func TestNonBlockingRevocationExpiresWithLongestSession(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
-		r    keyring.RevocationRequest
-		over time.Duration // 0: never
+		r            keyring.RevocationRequest
+		expiresAfter time.Duration // 0 means that the revocation never expires
 	}{
 		"session": {keyring.RevocationRequest{Kind: keyring.RevokeSession, Value: "S1-_x"},
 			12*time.Hour + time.Minute},
@@ -29,19 +29,21 @@ func TestNonBlockingRevocationExpiresWithLongestSession(t *testing.T) {
 		tc.r.Now = now
 		r, err := keyring.NewRevocation(tc.r)
 		if err != nil {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: NewRevocation: %v", name, err)
 			continue
 		}
+
 		switch {
-		case tc.over == 0 && r.Over(now.Add(1e6*time.Hour)):
-			t.Errorf("%s: it ends", name)
-		case tc.over != 0 && (r.Over(now.Add(tc.over-time.Second)) || !r.Over(now.Add(tc.over))):
-			t.Errorf("%s: it ends at %v", name, r.ExpiresAt)
+		case tc.expiresAfter == 0 && r.Over(now.Add(1e6*time.Hour)):
+			t.Errorf("%s: the revocation expires, want it permanent", name)
+		case tc.expiresAfter != 0 && (r.Over(now.Add(tc.expiresAfter-time.Second)) || !r.Over(now.Add(tc.expiresAfter))):
+			t.Errorf("%s: the revocation expires at %v, want exactly when the longest-lived affected token expires",
+				name, r.ExpiresAt)
 		}
 	}
 }
 
-func TestNewRevocationRefuses(t *testing.T) {
+func TestNewRevocationRejectsInvalidRequests(t *testing.T) {
 	t.Parallel()
 	for name, r := range map[string]keyring.RevocationRequest{
 		"no kind":              {Value: "x"},
@@ -59,22 +61,23 @@ func TestNewRevocationRefuses(t *testing.T) {
 		"a forged author":      {Kind: keyring.RevokeSession, Value: "x", By: "ana\r\n"},
 	} {
 		if _, err := keyring.NewRevocation(r); !fault.Is(err, fault.Invalid) {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: NewRevocation returned error %v, want Invalid", name, err)
 		}
 	}
 }
 
-func TestABlockOutlivesALaterRevocation(t *testing.T) {
+func TestBlockSurvivesLaterRevocation(t *testing.T) {
 	t.Parallel()
 	plain := keyring.Revocation{Kind: keyring.RevokeSubject, Value: "okta/a", ExpiresAt: now, Reason: "new"}
 	block := keyring.Revocation{Kind: keyring.RevokeSubject, Value: "okta/a", Block: true}
+
 	if m := keyring.MergeRevocation(block, plain); !m.Block || !m.ExpiresAt.IsZero() || m.Reason != "new" {
-		t.Errorf("plain on block: %+v", m)
+		t.Errorf("revocation merged into a block = %+v, want a permanent block with the new reason", m)
 	}
 	if m := keyring.MergeRevocation(plain, block); !m.Block || !m.ExpiresAt.IsZero() {
-		t.Errorf("block on plain: %+v", m)
+		t.Errorf("block merged into a revocation = %+v, want a permanent block", m)
 	}
 	if m := keyring.MergeRevocation(plain, plain); m.Block || m.ExpiresAt.IsZero() {
-		t.Errorf("plain on plain: %+v", m)
+		t.Errorf("two merged revocations = %+v, want an expiring revocation without a block", m)
 	}
 }

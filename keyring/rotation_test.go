@@ -17,7 +17,8 @@ const (
 	day  = 24 * time.Hour
 )
 
-// scheduled is a key that lives four weeks, and that the node rotates each week with a day of grace.
+// scheduled returns a key that is valid for four weeks and that the given node rotates weekly, with one day
+// of grace.
 func scheduled(t testing.TB, rotator keyring.Node) keyring.Key {
 	t.Helper()
 	k := issued(t, func(r *keyring.KeyRequest) { r.TTL, r.MaxUses = 4*week, ptr(uint32(3)) })
@@ -28,10 +29,10 @@ func scheduled(t testing.TB, rotator keyring.Node) keyring.Key {
 	return k
 }
 
-// rotatorNode is the node that rotates, trusted.
+// rotatorNode returns an active node to use as a key's rotator.
 func rotatorNode(t testing.TB) keyring.Node {
 	t.Helper()
-	return in(enrolled(t, issued(t, nil), "rotator"), keyring.NodeActive)
+	return withNodeState(enrolled(t, issued(t, nil), "rotator"), keyring.NodeActive)
 }
 
 func proposed(t testing.TB, k keyring.Key, by keyring.Node, name string, at time.Time) keyring.Key {
@@ -47,10 +48,11 @@ func proposed(t testing.TB, k keyring.Key, by keyring.Node, name string, at time
 func TestScheduleKey(t *testing.T) {
 	t.Parallel()
 	n := rotatorNode(t)
-	gone := in(n, keyring.NodeRevoked)
+	revokedNode := withNodeState(n, keyring.NodeRevoked)
 	plain := issued(t, nil)
 	retired := plain
 	retired.State, retired.Successor = keyring.KeyRetired, "next"
+
 	for name, tc := range map[string]struct {
 		key      keyring.Key
 		s        keyring.Schedule
@@ -70,7 +72,7 @@ func TestScheduleKey(t *testing.T) {
 		"grace alone": {plain, keyring.Schedule{Grace: day}, nil, fault.Invalid, "rotate_every"},
 		"by another": {plain, keyring.Schedule{Every: week, Rotator: "n-other"}, &n, fault.Invalid,
 			"rotator"},
-		"by a revoked node": {plain, keyring.Schedule{Every: week, Rotator: gone.ID}, &gone, fault.Conflict,
+		"by a revoked node": {plain, keyring.Schedule{Every: week, Rotator: revokedNode.ID}, &revokedNode, fault.Conflict,
 			"revoked"},
 		"of a succeeded key": {retired, keyring.Schedule{Every: week, Rotator: n.ID}, &n, fault.Conflict,
 			"retired"},
@@ -80,27 +82,30 @@ func TestScheduleKey(t *testing.T) {
 			after, err := keyring.ScheduleKey(tc.key, tc.s, tc.rotator)
 			wantRefusal(t, err, tc.kind, tc.wantText)
 			if diff := cmp.Diff(tc.key, after); diff != "" {
-				t.Errorf("it changed all the same: %s", diff)
+				t.Errorf("the rejected ScheduleKey call changed the key (-want +got):\n%s", diff)
 			}
 		})
 	}
+
 	k := scheduled(t, n)
 	k.RotateRequested = true
 	off, err := keyring.ScheduleKey(k, keyring.Schedule{}, nil)
 	if err != nil || off.Scheduled() || off.Rotator != "" || off.RotateRequested {
-		t.Errorf("off: %v, %+v", err, off)
+		t.Errorf("removing the schedule: error %v, key %+v; want no schedule, no rotator and no rotation request", err, off)
 	}
-	other := in(enrolled(t, plain, "other"), keyring.NodeActive)
+
+	other := withNodeState(enrolled(t, plain, "other"), keyring.NodeActive)
 	moved, err := keyring.ScheduleKey(k, keyring.Schedule{Every: week, Rotator: other.ID}, &other)
 	if err != nil || moved.RotateRequested {
-		t.Errorf("moved: %v, requested %v: it was asked of another node", err, moved.RotateRequested)
+		t.Errorf("changing the rotator: error %v, RotateRequested = %v; want false, because the request was for the previous rotator",
+			err, moved.RotateRequested)
 	}
 }
 
 func TestRotationDue(t *testing.T) {
 	t.Parallel()
 	n := rotatorNode(t)
-	asked := func(k keyring.Key) keyring.Key {
+	withRotationRequested := func(k keyring.Key) keyring.Key {
 		k, err := keyring.RequestKeyRotation(k)
 		if err != nil {
 			t.Fatal(err)
@@ -110,6 +115,7 @@ func TestRotationDue(t *testing.T) {
 	state := func(k keyring.Key, s keyring.KeyState) keyring.Key { k.State = s; return k }
 	short := scheduled(t, n)
 	short.ExpiresAt = short.NotBefore.Add(2 * day)
+
 	for name, tc := range map[string]struct {
 		key  keyring.Key
 		at   time.Time
@@ -118,7 +124,7 @@ func TestRotationDue(t *testing.T) {
 		"no schedule":                 {issued(t, nil), now.Add(3 * week), false},
 		"too early":                   {scheduled(t, n), now.Add(week - time.Second), false},
 		"after its period":            {scheduled(t, n), now.Add(week), true},
-		"asked for":                   {asked(scheduled(t, n)), now, true},
+		"asked for":                   {withRotationRequested(scheduled(t, n)), now, true},
 		"exhausted, too early":        {state(scheduled(t, n), keyring.KeyExhausted), now, false},
 		"exhausted, after its period": {state(scheduled(t, n), keyring.KeyExhausted), now.Add(week), true},
 		"expired while the mesh was off": {state(scheduled(t, n), keyring.KeyExpired), now.Add(10 * week),
@@ -127,23 +133,24 @@ func TestRotationDue(t *testing.T) {
 			false},
 		"retiring": {state(scheduled(t, n), keyring.KeyRetiring), now.Add(2 * week),
 			false},
-		"revoked": {state(asked(scheduled(t, n)), keyring.KeyRevoked), now.Add(2 * week),
+		"revoked": {state(withRotationRequested(scheduled(t, n)), keyring.KeyRevoked), now.Add(2 * week),
 			false},
 		"long before it expires":             {short, now.Add(day), false},
 		"when a quarter of its life is left": {short, now.Add(36 * time.Hour), true},
 	} {
 		if got := keyring.RotationDue(tc.key, tc.at); got != tc.want {
-			t.Errorf("%s: due %v, want %v", name, got, tc.want)
+			t.Errorf("%s: RotationDue = %v, want %v", name, got, tc.want)
 		}
 	}
+
 	_, err := keyring.RequestKeyRotation(issued(t, nil))
 	wantRefusal(t, err, fault.Conflict, "no schedule")
 	_, err = keyring.RequestKeyRotation(state(scheduled(t, n), keyring.KeySuspended))
 	wantRefusal(t, err, fault.Conflict, "suspended")
 }
 
-// A rotator that was taken over proposes one successor after the other, and completes none.
-func TestProposalsForAKeyAreBounded(t *testing.T) {
+// A compromised rotator could propose successors endlessly without completing any rotation.
+func TestSuccessorProposalsPerKeyAreLimited(t *testing.T) {
 	t.Parallel()
 	n := rotatorNode(t)
 	k := scheduled(t, n)
@@ -152,8 +159,9 @@ func TestProposalsForAKeyAreBounded(t *testing.T) {
 			By: n, Replaced: replaced, Now: now.Add(week)})
 		return err
 	}
+
 	if err := propose(keyring.MaxProposals - 1); err != nil {
-		t.Errorf("the last one: %v", err)
+		t.Errorf("the last proposal within the limit: got error %v, want nil", err)
 	}
 	wantRefusal(t, propose(keyring.MaxProposals), fault.Exhausted, "stored none of them")
 }
@@ -164,12 +172,14 @@ func TestTwoPhaseRotation(t *testing.T) {
 	k := scheduled(t, n)
 	k.Uses = 2
 	at := now.Add(week)
+
 	next := proposed(t, k, n, "next", at)
 	if !next.Proposed() || next.Predecessor != k.ID || next.Name != k.Name || next.MaxUses != 3 ||
 		next.Uses != 0 || next.Rotator != n.ID {
-		t.Fatalf("proposal: %+v", next)
+		t.Fatalf("proposal = %+v, want an unused proposed successor with its predecessor's name, MaxUses and rotator", next)
 	}
-	_, err := keyring.AdmitJoin(next, facts(func(f *keyring.JoinFacts) { f.Now = at }))
+
+	_, err := keyring.AdmitJoin(next, joinFacts(func(f *keyring.JoinFacts) { f.Now = at }))
 	wantRefusal(t, err, fault.Unavailable, "becomes active in a moment")
 	_, err = keyring.ActivateKey(next, at)
 	wantRefusal(t, err, fault.Conflict, "activate")
@@ -181,29 +191,33 @@ func TestTwoPhaseRotation(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	later := at.Add(3 * day) // the secret store was away
+	later := at.Add(3 * day) // as if the secret store had been unavailable for three days
 	before, after, err := keyring.CompleteRotation(k, next, keyring.CompletionRequest{By: n, Now: later})
 	if err != nil {
 		t.Fatal(err)
 	}
 	if before.State != keyring.KeyRetiring || before.Successor != next.ID ||
 		!before.GraceUntil.Equal(later.Add(2*day)) {
-		t.Errorf("predecessor: %+v", before)
+		t.Errorf("predecessor = %+v, want it retiring, linked to its successor, with two days of grace from the completion",
+			before)
 	}
 	if after.State != keyring.KeyActive || after.RotateGrace != 2*day || !after.NotBefore.Equal(later) ||
 		!after.ExpiresAt.Equal(later.Add(4*week)) {
-		t.Errorf("successor: %s from %s to %s", after.State, after.NotBefore, after.ExpiresAt)
+		t.Errorf("successor is %s, valid from %s to %s; want it active for four weeks from the completion, with RotateGrace of two days",
+			after.State, after.NotBefore, after.ExpiresAt)
 	}
+
 	if keyring.RotationDue(after, later.Add(week-time.Second)) || !keyring.RotationDue(after, later.Add(week)) {
-		t.Error("the successor's schedule does not count from when it became active")
+		t.Error("the successor is not due for rotation exactly one week after it became active")
 	}
-	if _, err := keyring.AdmitJoin(after, facts(func(f *keyring.JoinFacts) { f.Now = later })); err != nil {
+	if _, err := keyring.AdmitJoin(after, joinFacts(func(f *keyring.JoinFacts) { f.Now = later })); err != nil {
 		t.Errorf("join with the successor: %v", err)
 	}
+
 	again, same, err := keyring.CompleteRotation(before, after,
 		keyring.CompletionRequest{By: n, Now: later.Add(time.Hour)})
 	if diff := cmp.Diff([]keyring.Key{before, after}, []keyring.Key{again, same}); err != nil || diff != "" {
-		t.Errorf("completed again: %v %s", err, diff)
+		t.Errorf("repeating CompleteRotation: error %v, want nil and unchanged keys (-want +got):\n%s", err, diff)
 	}
 }
 
@@ -214,7 +228,8 @@ func TestProposeSuccessorAuthorization(t *testing.T) {
 	at := now.Add(week)
 	open := proposed(t, k, n, "open", at)
 	state := func(s keyring.KeyState) keyring.Key { k := k; k.State = s; return k }
-	other := in(enrolled(t, issued(t, nil), "other"), keyring.NodeActive)
+	other := withNodeState(enrolled(t, issued(t, nil), "other"), keyring.NodeActive)
+
 	for name, tc := range map[string]struct {
 		key      keyring.Key
 		r        keyring.ProposalRequest
@@ -222,7 +237,7 @@ func TestProposeSuccessorAuthorization(t *testing.T) {
 		wantText string
 	}{
 		"another node": {k, keyring.ProposalRequest{By: other, Now: at}, fault.Denied, "not its rotator"},
-		"a quarantined node": {k, keyring.ProposalRequest{By: in(n, keyring.NodeQuarantined), Now: at},
+		"a quarantined node": {k, keyring.ProposalRequest{By: withNodeState(n, keyring.NodeQuarantined), Now: at},
 			fault.Denied, "quarantined"},
 		"without a schedule": {issued(t, nil), keyring.ProposalRequest{By: keyring.Node{State: keyring.NodeActive},
 			Now: at}, fault.Denied, "not its rotator"},
@@ -249,7 +264,7 @@ func TestProposeSuccessorAuthorization(t *testing.T) {
 			_, replaced, err := keyring.ProposeSuccessor(tc.key, tc.r)
 			wantRefusal(t, err, tc.kind, tc.wantText)
 			if replaced != nil {
-				t.Error("it replaced a proposal all the same")
+				t.Error("the rejected ProposeSuccessor call replaced a proposal, want none replaced")
 			}
 		})
 	}
@@ -257,17 +272,21 @@ func TestProposeSuccessorAuthorization(t *testing.T) {
 	same, replaced, err := keyring.ProposeSuccessor(k,
 		keyring.ProposalRequest{SuccessorPublicKey: public("open"), By: n, Open: &open, Now: at.Add(-day)})
 	if diff := cmp.Diff(open, same); err != nil || replaced != nil || diff != "" {
-		t.Errorf("the same proposal again: %v, replaced %v, %s", err, replaced, diff)
+		t.Errorf("repeating a proposal: error %v, replaced %v; want the existing proposal back and none replaced (-want +got):\n%s",
+			err, replaced, diff)
 	}
+
 	next, replaced, err := keyring.ProposeSuccessor(k,
 		keyring.ProposalRequest{SuccessorPublicKey: public("next"), By: n, Open: &open, Now: at})
 	if err != nil || replaced == nil || replaced.ID != open.ID || replaced.State != keyring.KeyRevoked ||
 		replaced.Reason == "" || !next.Proposed() {
-		t.Errorf("another proposal: %v, %+v, replaced %+v", err, next, replaced)
+		t.Errorf("second proposal: error %v, proposal %+v, replaced %+v; want it accepted and the first revoked with a reason",
+			err, next, replaced)
 	}
+
 	if _, _, err := keyring.ProposeSuccessor(k, keyring.ProposalRequest{SuccessorPublicKey: public("next"),
 		By: n, Now: at.Add(-30 * time.Second)}); err != nil {
-		t.Errorf("a rotator whose clock is half a minute ahead: %v", err)
+		t.Errorf("proposal from a rotator whose clock is 30 seconds ahead: got error %v, want nil", err)
 	}
 }
 
@@ -277,19 +296,21 @@ func TestCompleteRotationPreconditions(t *testing.T) {
 	k := scheduled(t, n)
 	at := now.Add(week)
 	next := proposed(t, k, n, "next", at)
-	other := in(enrolled(t, issued(t, nil), "other"), keyring.NodeActive)
+	other := withNodeState(enrolled(t, issued(t, nil), "other"), keyring.NodeActive)
 	state := func(k keyring.Key, s keyring.KeyState) keyring.Key { k.State = s; return k }
-	operators, _, err := keyring.RotateKey(k, keyring.RotateRequest{SuccessorPublicKey: public("operator's"),
+	rotatedByOperator, _, err := keyring.RotateKey(k, keyring.RotateRequest{SuccessorPublicKey: public("operator's"),
 		Grace: day, Now: at})
 	if err != nil {
 		t.Fatal(err)
 	}
-	off, _ := keyring.ScheduleKey(k, keyring.Schedule{}, nil)
+
+	unscheduled, _ := keyring.ScheduleKey(k, keyring.Schedule{}, nil)
 	handedOver, _ := keyring.ScheduleKey(k, keyring.Schedule{Every: week, Rotator: other.ID}, &other)
 	foreign := next
 	foreign.Predecessor = "somebody"
 	operatorsPending := next
 	operatorsPending.ProposedBy = ""
+
 	for name, tc := range map[string]struct {
 		key, successor keyring.Key
 		by             keyring.Node
@@ -297,11 +318,11 @@ func TestCompleteRotationPreconditions(t *testing.T) {
 		wantText       string
 	}{
 		"another node":             {k, next, other, fault.Denied, "not its rotator"},
-		"a revoked node":           {k, next, in(n, keyring.NodeRevoked), fault.Denied, "revoked"},
+		"a revoked node":           {k, next, withNodeState(n, keyring.NodeRevoked), fault.Denied, "revoked"},
 		"revoked meanwhile":        {state(k, keyring.KeyRevoked), next, n, fault.Conflict, "revoked"},
 		"suspended meanwhile":      {state(k, keyring.KeySuspended), next, n, fault.Conflict, "suspended"},
-		"rotated meanwhile":        {operators, next, n, fault.Conflict, "retiring"},
-		"schedule off meanwhile":   {off, next, n, fault.Denied, "not its rotator"},
+		"rotated meanwhile":        {rotatedByOperator, next, n, fault.Conflict, "retiring"},
+		"schedule off meanwhile":   {unscheduled, next, n, fault.Denied, "not its rotator"},
 		"handed over: the old one": {handedOver, next, n, fault.Denied, "not its rotator"},
 		"handed over: the new one": {handedOver, next, other, fault.Denied, "proposed it"},
 		"a replaced proposal":      {k, state(next, keyring.KeyRevoked), n, fault.Conflict, "revoked"},
@@ -314,50 +335,56 @@ func TestCompleteRotationPreconditions(t *testing.T) {
 				keyring.CompletionRequest{By: tc.by, Now: at})
 			wantRefusal(t, err, tc.kind, tc.wantText)
 			if diff := cmp.Diff([]keyring.Key{tc.key, tc.successor}, []keyring.Key{before, after}); diff != "" {
-				t.Errorf("they changed all the same: %s", diff)
+				t.Errorf("the rejected CompleteRotation call changed the keys (-want +got):\n%s", diff)
 			}
 		})
 	}
+
 	for name, tc := range map[string]struct {
 		predecessor *keyring.Key
 		closes      bool
 	}{
 		"as it was": {&k, false}, "suspended": {ptr(state(k, keyring.KeySuspended)), false},
 		"expired": {ptr(state(k, keyring.KeyExpired)), false},
-		"gone":    {nil, true}, "revoked": {ptr(state(k, keyring.KeyRevoked)), true}, "rotated": {&operators, true},
-		"off": {&off, true}, "handed over": {&handedOver, true},
+		"gone":    {nil, true}, "revoked": {ptr(state(k, keyring.KeyRevoked)), true}, "rotated": {&rotatedByOperator, true},
+		"off": {&unscheduled, true}, "handed over": {&handedOver, true},
 	} {
 		swept, changed := keyring.SweepProposal(next, tc.predecessor, at)
 		if changed != tc.closes || (swept.State == keyring.KeyRevoked) != tc.closes ||
 			(swept.Reason != "") != tc.closes {
-			t.Errorf("sweep, predecessor %s: changed %v, %s %q", name, changed, swept.State, swept.Reason)
+			t.Errorf("SweepProposal with predecessor %q: changed = %v, state %s, reason %q; want revoked with a reason = %v",
+				name, changed, swept.State, swept.Reason, tc.closes)
 		}
 	}
+
 	if _, changed := keyring.SweepProposal(operatorsPending, nil, at); changed {
-		t.Error("sweep: it closed a key that an operator has yet to activate")
+		t.Error("SweepProposal changed a pending key that an operator has yet to activate, want it unchanged")
 	}
 }
 
-func TestAnOperatorsRotationInheritsTheSchedule(t *testing.T) {
+func TestManualRotationInheritsSchedule(t *testing.T) {
 	t.Parallel()
 	n := rotatorNode(t)
 	k, err := keyring.RequestKeyRotation(scheduled(t, n))
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	before, after, err := keyring.RotateKey(k, keyring.RotateRequest{SuccessorPublicKey: public("next"),
 		Grace: day, Now: now})
 	if err != nil || after.RotateEvery != week || after.RotateGrace != day || after.Rotator != n.ID ||
 		after.RotateRequested || before.RotateRequested {
-		t.Errorf("%v: %+v then %+v", err, before, after)
+		t.Errorf("RotateKey: error %v, predecessor %+v, successor %+v; want the schedule inherited and the rotation request cleared on both",
+			err, before, after)
 	}
 }
 
-// Whatever operators, rotators and time do to a chain of keys: at most one key of it is in use and at most
-// one is proposed, uses stay within their maximum, a proposal admits nobody, and nothing leaves revoked.
+// After any sequence of operator actions, rotator actions and elapsed time, a chain has at most one key in
+// use and one proposed key. Uses stay within their maximum, a proposed key admits no nodes, and a revoked
+// key stays revoked.
 func TestKeyChainInvariantsUnderRandomOperations(t *testing.T) {
 	t.Parallel()
-	nodes := []keyring.Node{rotatorNode(t), in(enrolled(t, issued(t, nil), "other"), keyring.NodeActive)}
+	nodes := []keyring.Node{rotatorNode(t), withNodeState(enrolled(t, issued(t, nil), "other"), keyring.NodeActive)}
 	rapid.Check(t, func(rt *rapid.T) {
 		at, made := now, 0
 		keys := map[string]keyring.Key{}
@@ -365,6 +392,7 @@ func TestKeyChainInvariantsUnderRandomOperations(t *testing.T) {
 		keys[first.ID] = first
 		order := []string{first.ID}
 		revoked := map[string]bool{}
+
 		put := func(changed ...keyring.Key) {
 			for _, k := range changed {
 				if _, known := keys[k.ID]; !known {
@@ -376,14 +404,14 @@ func TestKeyChainInvariantsUnderRandomOperations(t *testing.T) {
 		pick := func(rt *rapid.T) keyring.Key { return keys[rapid.SampledFrom(order).Draw(rt, "key")] }
 		node := func(rt *rapid.T) keyring.Node { return rapid.SampledFrom(nodes).Draw(rt, "node") }
 		fresh := func() []byte { made++; return public(fmt.Sprint("made ", made)) }
-		one := func(do func(rt *rapid.T, k keyring.Key) (keyring.Key, error)) func(*rapid.T) {
+		onRandomKey := func(do func(rt *rapid.T, k keyring.Key) (keyring.Key, error)) func(*rapid.T) {
 			return func(rt *rapid.T) {
 				if after, err := do(rt, pick(rt)); err == nil {
 					put(after)
 				}
 			}
 		}
-		open := func(id string) *keyring.Key {
+		openProposal := func(id string) *keyring.Key {
 			for _, k := range keys {
 				if k.Predecessor == id && k.Proposed() {
 					return &k
@@ -391,6 +419,7 @@ func TestKeyChainInvariantsUnderRandomOperations(t *testing.T) {
 			}
 			return nil
 		}
+
 		rt.Repeat(map[string]func(*rapid.T){
 			"time passes": func(rt *rapid.T) {
 				at = at.Add(
@@ -399,7 +428,7 @@ func TestKeyChainInvariantsUnderRandomOperations(t *testing.T) {
 			"propose": func(rt *rapid.T) {
 				k := pick(rt)
 				next, replaced, err := keyring.ProposeSuccessor(k,
-					keyring.ProposalRequest{SuccessorPublicKey: fresh(), By: node(rt), Open: open(k.ID), Now: at})
+					keyring.ProposalRequest{SuccessorPublicKey: fresh(), By: node(rt), Open: openProposal(k.ID), Now: at})
 				if err != nil {
 					return
 				}
@@ -410,7 +439,7 @@ func TestKeyChainInvariantsUnderRandomOperations(t *testing.T) {
 			},
 			"complete": func(rt *rapid.T) {
 				k, next := pick(rt), pick(rt)
-				if p := open(k.ID); p != nil && rapid.Bool().Draw(rt, "its own") {
+				if p := openProposal(k.ID); p != nil && rapid.Bool().Draw(rt, "its own") {
 					next = *p
 				}
 				if before, after, err := keyring.CompleteRotation(k,
@@ -424,42 +453,42 @@ func TestKeyChainInvariantsUnderRandomOperations(t *testing.T) {
 					put(before, after)
 				}
 			},
-			"schedule": one(func(rt *rapid.T, k keyring.Key) (keyring.Key, error) {
+			"schedule": onRandomKey(func(rt *rapid.T, k keyring.Key) (keyring.Key, error) {
 				n := node(rt)
 				return keyring.ScheduleKey(k, keyring.Schedule{Every: week, Grace: day, Rotator: n.ID}, &n)
 			}),
-			"off": one(func(_ *rapid.T, k keyring.Key) (keyring.Key, error) {
+			"off": onRandomKey(func(_ *rapid.T, k keyring.Key) (keyring.Key, error) {
 				return keyring.ScheduleKey(k, keyring.Schedule{}, nil)
 			}),
-			"request": one(func(_ *rapid.T,
+			"request": onRandomKey(func(_ *rapid.T,
 				k keyring.Key) (keyring.Key, error) {
 				return keyring.RequestKeyRotation(k)
 			}),
-			"activate": one(func(_ *rapid.T, k keyring.Key) (keyring.Key, error) {
+			"activate": onRandomKey(func(_ *rapid.T, k keyring.Key) (keyring.Key, error) {
 				return keyring.ActivateKey(k,
 					at)
 			}),
-			"suspend": one(func(_ *rapid.T, k keyring.Key) (keyring.Key, error) { return keyring.SuspendKey(k, "") }),
-			"resume": one(func(_ *rapid.T, k keyring.Key) (keyring.Key, error) {
+			"suspend": onRandomKey(func(_ *rapid.T, k keyring.Key) (keyring.Key, error) { return keyring.SuspendKey(k, "") }),
+			"resume": onRandomKey(func(_ *rapid.T, k keyring.Key) (keyring.Key, error) {
 				var before *keyring.Key
 				if p, ok := keys[k.Predecessor]; ok {
 					before = &p
 				}
 				return keyring.ResumeKey(k, before, at)
 			}),
-			"join": one(func(rt *rapid.T, k keyring.Key) (keyring.Key, error) {
-				after, err := keyring.AdmitJoin(k, facts(func(f *keyring.JoinFacts) { f.Now = at }))
+			"join": onRandomKey(func(rt *rapid.T, k keyring.Key) (keyring.Key, error) {
+				after, err := keyring.AdmitJoin(k, joinFacts(func(f *keyring.JoinFacts) { f.Now = at }))
 				if err == nil && k.Proposed() {
-					rt.Fatal("a proposal admitted a node")
+					rt.Fatal("a proposed key admitted a node, want the join rejected")
 				}
 				return after, err
 			}),
-			"revoke": one(func(_ *rapid.T, k keyring.Key) (keyring.Key, error) {
+			"revoke": onRandomKey(func(_ *rapid.T, k keyring.Key) (keyring.Key, error) {
 				after, _, err := keyring.RevokeKey(k, nil, keyring.RevokeRequest{Cascade: keyring.CascadeKeep, Now: at})
 				return after, err
 			}),
 			"": func(rt *rapid.T) {
-				for _, k := range keys { // what the leader does after each commit
+				for _, k := range keys { // the leader runs these sweeps after each commit
 					k, _ = keyring.SweepKey(k, at)
 					var before *keyring.Key
 					if p, ok := keys[k.Predecessor]; ok {
@@ -468,6 +497,7 @@ func TestKeyChainInvariantsUnderRandomOperations(t *testing.T) {
 					k, _ = keyring.SweepProposal(k, before, at)
 					put(k)
 				}
+
 				inUse, waiting := 0, 0
 				for id, k := range keys {
 					switch {
@@ -478,15 +508,15 @@ func TestKeyChainInvariantsUnderRandomOperations(t *testing.T) {
 						inUse++
 					}
 					if k.MaxUses != 0 && k.Uses > k.MaxUses {
-						rt.Fatalf("%d uses of %d", k.Uses, k.MaxUses)
+						rt.Fatalf("key uses = %d, want at most %d", k.Uses, k.MaxUses)
 					}
 					if revoked[id] && k.State != keyring.KeyRevoked {
-						rt.Fatalf("revoked → %s", k.State)
+						rt.Fatalf("revoked key became %s, want it to stay revoked", k.State)
 					}
 					revoked[id] = k.State == keyring.KeyRevoked
 				}
 				if inUse > 1 || waiting > 1 {
-					rt.Fatalf("%d keys in use, %d proposed", inUse, waiting)
+					rt.Fatalf("chain has %d keys in use and %d proposed, want at most one of each", inUse, waiting)
 				}
 			},
 		})

@@ -34,22 +34,24 @@ func TestSecretMatchesProtocolVector(t *testing.T) {
 	t.Parallel()
 	s := vectorSecret(t)
 	if s.String() != vector {
-		t.Errorf("wrote %s", s.String())
+		t.Errorf("secret = %s, want the protocol's test vector", s.String())
 	}
+
 	read, err := keyring.ParseSecret("  " + vector + "\n")
 	if err != nil {
 		t.Fatal(err)
 	}
 	if read.ID() != "kzdvvj2umnduyauf" || read.Pin() != s.Pin() || !read.PublicKey().Equal(s.PublicKey()) ||
 		!read.PrivateKey().Equal(s.PrivateKey()) {
-		t.Errorf("read %v with pin %x", read, read.Pin())
+		t.Errorf("parsed secret = %v with pin %x, want the ID, pin and key pair of the original", read, read.Pin())
 	}
+
 	if !regexp.MustCompile(`^iapk_[a-z2-7]{16}_[0-9A-Za-z]{96}$`).MatchString(vector) {
-		t.Error("secret scanners miss the vector")
+		t.Error("the test vector does not match the pattern that secret scanners use")
 	}
 }
 
-func TestParseSecretNamesTheRule(t *testing.T) {
+func TestParseSecretReportsSpecificFormatError(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		in   string
@@ -65,21 +67,21 @@ func TestParseSecretNamesTheRule(t *testing.T) {
 		"foreign character":      {strings.Replace(vector, "xQ7", "x-7", 1), keyring.ErrKeyAlphabet},
 		"one character mistyped": {strings.Replace(vector, "xQ7", "xQ8", 1), keyring.ErrKeyChecksum},
 		"checksum mistyped":      {vector[:len(vector)-1] + "m", keyring.ErrKeyChecksum},
-		"overflow":               {resum(vector[:22] + strings.Repeat("z", 90)), keyring.ErrKeyOverflow},
-		"another id": {resum("iapk_" + strings.Repeat("a", 16) + vector[21:112]),
+		"overflow":               {withChecksum(vector[:22] + strings.Repeat("z", 90)), keyring.ErrKeyOverflow},
+		"another id": {withChecksum("iapk_" + strings.Repeat("a", 16) + vector[21:112]),
 			keyring.ErrKeyMismatch},
-		"version 2": {resum(vector[:22] + body(2, 0)), keyring.ErrKeyVersion},
-		"version 0": {resum(vector[:22] + body(0, 0)), keyring.ErrKeyVersion},
-		"flags":     {resum(vector[:22] + body(1, 0x80)), keyring.ErrKeyFlags},
+		"version 2": {withChecksum(vector[:22] + encodedKeyBody(2, 0)), keyring.ErrKeyVersion},
+		"version 0": {withChecksum(vector[:22] + encodedKeyBody(0, 0)), keyring.ErrKeyVersion},
+		"flags":     {withChecksum(vector[:22] + encodedKeyBody(1, 0x80)), keyring.ErrKeyFlags},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			_, err := keyring.ParseSecret(tc.in)
 			if !errors.Is(err, tc.want) || !fault.Is(err, fault.Invalid) {
-				t.Fatalf("got %v, want %v", err, tc.want)
+				t.Fatalf("ParseSecret returned error %v, want %v of kind Invalid", err, tc.want)
 			}
 			if len(tc.in) > 40 && strings.Contains(err.Error(), tc.in[30:40]) {
-				t.Errorf("the error quotes the key: %v", err)
+				t.Errorf("the error contains part of the secret, want none: %v", err)
 			}
 		})
 	}
@@ -89,6 +91,7 @@ func TestSecretIsRedactedWhenPrinted(t *testing.T) {
 	t.Parallel()
 	s := vectorSecret(t)
 	held := struct{ s keyring.ProvisioningSecret }{s}
+
 	var log bytes.Buffer
 	slog.New(slog.NewTextHandler(&log, nil)).Info("m", "key", s, "held", held)
 	slog.New(slog.NewJSONHandler(&log, nil)).Info("m", "key", s, "held", held)
@@ -97,20 +100,22 @@ func TestSecretIsRedactedWhenPrinted(t *testing.T) {
 		out += fmt.Sprintf(verb+" "+verb+" "+verb+"\n", s, &s, held)
 	}
 	out += fmt.Sprint(s, held, []any{s})
+
 	seed := s.PrivateKey().Seed()
 	for what, leak := range map[string]string{
 		"body": vector[30:50], "seed in hex": fmt.Sprintf("%x", seed[:8]), "seed in decimal": "4 5 6 7",
 		"seed in Go": "0x4, 0x5, 0x6",
 	} {
 		if strings.Contains(out, leak) {
-			t.Errorf("the %s leaks: %s", what, out)
+			t.Errorf("formatted output leaks the secret (%s): %s", what, out)
 		}
 	}
+
 	if !strings.Contains(out, "iapk_kzdvvj2umnduyauf_[redacted]") {
-		t.Errorf("the id is missing: %s", out)
+		t.Errorf("formatted output lacks the redacted form with the key ID: %s", out)
 	}
 	if _, err := s.MarshalText(); err == nil {
-		t.Error("it marshals")
+		t.Error("MarshalText of a secret succeeded, want an error")
 	}
 }
 
@@ -119,7 +124,7 @@ func TestZeroSecretIsInvalid(t *testing.T) {
 	var s keyring.ProvisioningSecret
 	if !s.IsZero() || s.String() != "" || s.ID() != "" || s.PublicKey() != nil || s.PrivateKey() != nil ||
 		s.Pin() != [32]byte{} {
-		t.Errorf("the zero secret is %q", s.String())
+		t.Errorf("zero secret = %q, want IsZero and empty results from all accessors", s.String())
 	}
 }
 
@@ -128,10 +133,11 @@ func TestGeneratedKeysDiffer(t *testing.T) {
 	a, errA := keyring.GenerateKey([32]byte{1}, nil)
 	b, errB := keyring.GenerateKey([32]byte{1}, nil)
 	if err := errors.Join(errA, errB); err != nil || a.ID() == b.ID() {
-		t.Errorf("%v and %v: %v", a, b, err)
+		t.Errorf("GenerateKey twice gave %v and %v, error %v; want different IDs", a, b, err)
 	}
+
 	if _, err := keyring.GenerateKey([32]byte{1}, strings.NewReader("short")); err == nil {
-		t.Error("a key of too little randomness")
+		t.Error("GenerateKey with too few random bytes succeeded, want an error")
 	}
 }
 
@@ -139,19 +145,20 @@ func FuzzParseSecret(f *testing.F) {
 	f.Add(vector)
 	f.Add(vector + "\n")
 	f.Add(strings.Repeat("z", 118))
-	f.Add(resum(vector[:22] + body(1, 1)))
+	f.Add(withChecksum(vector[:22] + encodedKeyBody(1, 1)))
 	f.Add("iapk_")
+
 	f.Fuzz(func(t *testing.T, in string) {
 		s, err := keyring.ParseSecret(in)
 		if err != nil {
 			var rule keyring.KeyFormatError
 			if !errors.As(err, &rule) || !fault.Is(err, fault.Invalid) {
-				t.Fatalf("an error without a rule: %v", err)
+				t.Fatalf("ParseSecret returned error %v, want a KeyFormatError of kind Invalid", err)
 			}
 			return
 		}
 		if s.String() != strings.TrimSpace(in) {
-			t.Fatalf("two spellings of one key: %q", in)
+			t.Fatalf("ParseSecret accepted %q, which is not the canonical form of the key", in)
 		}
 	})
 }

@@ -40,6 +40,7 @@ func p256(t testing.TB) []byte {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	der, err := x509.MarshalPKIXPublicKey(priv.Public())
 	if err != nil {
 		t.Fatal(err)
@@ -54,8 +55,9 @@ func inState(k keyring.SigningKey, s keyring.SigningState) keyring.SigningKey {
 
 func TestFirstSessionKeyIsActiveImmediately(t *testing.T) {
 	t.Parallel()
-	n := in(enrolled(t, issued(t, nil), "a"), keyring.NodeActive)
+	n := withNodeState(enrolled(t, issued(t, nil), "a"), keyring.NodeActive)
 	k := announced(t, n, "s1", nil)
+
 	want := keyring.SigningKey{
 		KID: keyring.SigningKID(keyring.SigningSession, public("s1")), Kind: keyring.SigningSession, Node: n.ID,
 		Region:    "eu-west",
@@ -67,18 +69,20 @@ func TestFirstSessionKeyIsActiveImmediately(t *testing.T) {
 	}
 }
 
-func TestALaterSessionKeyIsAnnouncedFirst(t *testing.T) {
+func TestLaterSessionKeyStartsAsAnnounced(t *testing.T) {
 	t.Parallel()
-	n := in(enrolled(t, issued(t, nil), "a"), keyring.NodeActive)
-	other := in(enrolled(t, issued(t, nil), "b"), keyring.NodeActive)
+	n := withNodeState(enrolled(t, issued(t, nil), "a"), keyring.NodeActive)
+	other := withNodeState(enrolled(t, issued(t, nil), "b"), keyring.NodeActive)
 	first := announced(t, n, "s1", nil)
+
 	second := announced(t, n, "s2", byKID(first, announced(t, other, "o1", nil)))
 	if second.State != keyring.SigningAnnounced || !second.ActiveAt.IsZero() {
-		t.Errorf("second: %+v", second)
+		t.Errorf("second session key = %+v, want it announced and not yet active", second)
 	}
 	if again := announced(t, n, "s2", byKID(first, second)); !cmp.Equal(again, second) {
-		t.Errorf("announced again: %+v", again)
+		t.Errorf("announcing the second key again = %+v, want the existing key unchanged", again)
 	}
+
 	_, err := keyring.AnnounceSessionKey(n, public("s3"), byKID(first, second), now)
 	wantRefusal(t, err, fault.Conflict, second.KID+" is already announced")
 	for _, gone := range []keyring.SigningState{keyring.SigningVerifyOnly, keyring.SigningRetired,
@@ -88,28 +92,29 @@ func TestALaterSessionKeyIsAnnouncedFirst(t *testing.T) {
 	}
 	_, err = keyring.AnnounceSessionKey(other, public("s1"), byKID(first), now)
 	wantRefusal(t, err, fault.Conflict, "active")
+
 	if k := announced(t, n, "s4",
 		byKID(inState(first, keyring.SigningRevoked))); k.State != keyring.SigningActive {
-		t.Errorf("with the active key revoked, the next one is %s: nobody could sign in", k.State)
+		t.Errorf("key announced after the active key was revoked is %s, want active so that users can sign in", k.State)
 	}
 }
 
 func TestAnnounceSessionKeyAuthorization(t *testing.T) {
 	t.Parallel()
-	n := in(enrolled(t, issued(t, nil), "a"), keyring.NodeActive)
+	n := withNodeState(enrolled(t, issued(t, nil), "a"), keyring.NodeActive)
 	for name, tc := range map[string]struct {
 		node keyring.Node
 		pub  []byte
 		kind fault.Kind
 	}{
 		"no key":           {n, nil, fault.Invalid},
-		"a quarantined":    {in(n, keyring.NodeQuarantined), public("s"), fault.Denied},
-		"a node that left": {in(n, keyring.NodeLeft), public("s"), fault.Denied},
+		"a quarantined":    {withNodeState(n, keyring.NodeQuarantined), public("s"), fault.Denied},
+		"a node that left": {withNodeState(n, keyring.NodeLeft), public("s"), fault.Denied},
 		"a control node":   {enrolled(t, issued(t, nil), "c", keyring.RoleControl), public("s"), fault.Denied},
 		"half a key":       {n, public("s")[:16], fault.Invalid},
 	} {
 		if _, err := keyring.AnnounceSessionKey(tc.node, tc.pub, nil, now); !fault.Is(err, tc.kind) {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: AnnounceSessionKey returned error %v, want kind %v", name, err, tc.kind)
 		}
 	}
 }
@@ -124,28 +129,31 @@ func TestAssertionKeysRotatePerRegionAndSelector(t *testing.T) {
 		}
 		return k
 	}
+
 	first := announce("eu-west", "")
 	if first.State != keyring.SigningActive {
-		t.Errorf("the first of its slot is %s", first.State)
+		t.Errorf("first assertion key of a region and selector is %s, want active", first.State)
 	}
 	if k := announce("eu-west", "", first); k.State != keyring.SigningAnnounced {
-		t.Errorf("the second is %s", k.State)
+		t.Errorf("second assertion key is %s, want announced", k.State)
 	}
 	if k := announce("eu-west", "", inState(first, keyring.SigningRevoked)); k.State != keyring.SigningActive {
-		t.Errorf("one after a revoked one is %s: nothing else could sign meanwhile", k.State)
+		t.Errorf("assertion key that follows a revoked key is %s, want active because no other key can sign", k.State)
 	}
+
 	for slot, k := range map[string]keyring.SigningKey{
 		"another region": announce("us-east", "", first), "another selector": announce("eu-west", "x=y", first),
 	} {
 		if k.State != keyring.SigningActive {
-			t.Errorf("%s: %s", slot, k.State)
+			t.Errorf("first assertion key for %s is %s, want active", slot, k.State)
 		}
 	}
+
 	for name, spki := range map[string][]byte{"nothing": nil, "no DER": []byte("x"), "huge": make([]byte, 1000),
 		"Ed25519": ed25519SPKI(t)} {
 		_, err := keyring.AnnounceAssertionKey("eu-west", "", spki, nil, now)
 		if !fault.Is(err, fault.Invalid) {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("public key %q: AnnounceAssertionKey returned error %v, want Invalid", name, err)
 		}
 	}
 }
@@ -161,25 +169,29 @@ func ed25519SPKI(t testing.TB) []byte {
 
 func TestPromotionLeavesOneActiveKey(t *testing.T) {
 	t.Parallel()
-	n := in(enrolled(t, issued(t, nil), "a"), keyring.NodeActive)
-	other := announced(t, in(enrolled(t, issued(t, nil), "b"), keyring.NodeActive), "o1", nil)
+	n := withNodeState(enrolled(t, issued(t, nil), "a"), keyring.NodeActive)
+	other := announced(t, withNodeState(enrolled(t, issued(t, nil), "b"), keyring.NodeActive), "o1", nil)
 	first := announced(t, n, "s1", nil)
 	first.RotateRequested = true
 	second := announced(t, n, "s2", byKID(first))
+
 	later := now.Add(time.Minute)
 	changed, err := keyring.Promote(second, byKID(first, second, other), later)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	got := byKID(changed...)
 	if len(got) != 2 || got[second.KID].State != keyring.SigningActive || got[second.KID].ActiveAt != later {
-		t.Fatalf("changed %+v", changed)
+		t.Fatalf("Promote changed %+v, want two keys changed and the second key active from the promotion", changed)
 	}
 	old := got[first.KID]
 	if old.State != keyring.SigningVerifyOnly || old.RotateRequested ||
 		old.RetireAt != later.Add(keyring.SessionTokenLife+keyring.Skew) {
-		t.Errorf("the old key: %+v", old)
+		t.Errorf("previous key = %+v, want it verify-only until its last token expires, with the rotation request cleared",
+			old)
 	}
+
 	_, err = keyring.Promote(*got[second.KID], byKID(*got[second.KID]), later)
 	wantRefusal(t, err, fault.Conflict, "active")
 }
@@ -191,6 +203,7 @@ func TestSigningKeyTransitions(t *testing.T) {
 		keyring.SigningRetired, keyring.SigningDestroyed, keyring.SigningRevoked,
 	}
 	type moves map[keyring.SigningState]keyring.SigningState
+
 	for name, tc := range map[string]struct {
 		do    func(k keyring.SigningKey) (keyring.SigningKey, error)
 		moves moves
@@ -227,7 +240,7 @@ func TestSigningKeyTransitions(t *testing.T) {
 					t.Error(err)
 				}
 				if after.State != want {
-					t.Errorf("it is %s, want %s", after.State, want)
+					t.Errorf("signing key state = %s, want %s", after.State, want)
 				}
 			})
 		}
@@ -241,6 +254,7 @@ func TestKeyVerifiesUntilLastTokenExpires(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	end := now.Add(61 * time.Minute)
 	for name, tc := range map[string]struct{ known, at time.Time }{
 		"while tokens stand":                          {now, end.Add(-time.Second)},
@@ -248,12 +262,13 @@ func TestKeyVerifiesUntilLastTokenExpires(t *testing.T) {
 		"while what it signed in ignorance may stand": {now.Add(time.Hour), end.Add(time.Hour - time.Second)},
 	} {
 		if _, changed := keyring.SweepSigningKey(k, tc.known, tc.at); changed || !k.Verifies() {
-			t.Errorf("it is retired %s", name)
+			t.Errorf("the key is retired or stops verifying %s, want it to keep verifying", name)
 		}
 	}
+
 	if after, changed := keyring.SweepSigningKey(k, now, end); !changed ||
 		after.State != keyring.SigningRetired || after.Verifies() {
-		t.Errorf("it is %s after its last token", after.State)
+		t.Errorf("key state after its last token expired = %s, want retired and no longer verifying", after.State)
 	}
 }
 
@@ -266,6 +281,7 @@ func TestReadyToPromote(t *testing.T) {
 	}
 	never := keyring.Ack{Node: "mute"}
 	long, short := now.Add(-time.Hour), now.Add(-5*time.Second)
+
 	for name, tc := range map[string]struct {
 		key   func(k *keyring.SigningKey)
 		since time.Time
@@ -301,9 +317,10 @@ func TestReadyToPromote(t *testing.T) {
 		if tc.key != nil {
 			tc.key(&k)
 		}
+
 		got := keyring.ReadyToPromote(k, keyring.PromoteFacts{Now: now, ListeningSince: tc.since, Acks: tc.acks})
 		if diff := cmp.Diff(tc.want, got); diff != "" {
-			t.Errorf("%s: %s", name, diff)
+			t.Errorf("%s: ReadyToPromote mismatch (-want +got):\n%s", name, diff)
 		}
 	}
 }

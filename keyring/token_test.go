@@ -28,13 +28,15 @@ func TestNonSecretKeyHasDistinctPrefix(t *testing.T) {
 	got, err := keyring.ParseSecret(text)
 	if err != nil || !strings.HasPrefix(text, "iapj_") || !got.IsPublic() || secret.IsPublic() ||
 		got.String() != text || got.ID() != secret.ID() || got.Pin() != secret.Pin() {
-		t.Errorf("%s: %v, %v", text, got, err)
+		t.Errorf("ParseSecret(%s) = %v, %v; want a public key with the prefix iapj_ and the ID and pin of the secret",
+			text, got, err)
 	}
+
 	if _, found := keyring.FindSecret(text); found {
-		t.Error("it is taken for a secret")
+		t.Error("FindSecret reports the non-secret key as a secret, want no match")
 	}
 	if _, err := keyring.ParseSecret("iapj_" + strings.TrimPrefix(secret.String(), "iapk_")); err == nil {
-		t.Error("a secret passes with an edited prefix")
+		t.Error("ParseSecret accepted a secret whose prefix was edited to iapj_, want an error")
 	}
 }
 
@@ -43,7 +45,8 @@ func TestInvalidTokenRulesAreRejected(t *testing.T) {
 	claim := func(name string, values ...string) func(*keyring.KeyRequest) {
 		return func(r *keyring.KeyRequest) { r.Token.Claims = map[string][]string{name: values} }
 	}
-	for says, change := range map[string]func(*keyring.KeyRequest){
+
+	for wantText, change := range map[string]func(*keyring.KeyRequest){
 		"applies only to node keys": func(r *keyring.KeyRequest) { r.Service, r.Grants, r.MaxUses = "ci", nil, nil },
 		"must be an https URL":      func(r *keyring.KeyRequest) { r.Token.Issuer = "http://issuer.test" },
 		"audience: must be":         func(r *keyring.KeyRequest) { r.Token = r.Token.For("other", "mesh.test") },
@@ -58,30 +61,33 @@ func TestInvalidTokenRulesAreRejected(t *testing.T) {
 	} {
 		_, r := requestWithToken(t)
 		change(&r)
-		if _, err := keyring.IssueKey(r); !fault.Is(err, fault.Invalid) || !strings.Contains(err.Error(), says) {
-			t.Errorf("%v, want %q", err, says)
+		if _, err := keyring.IssueKey(r); !fault.Is(err, fault.Invalid) || !strings.Contains(err.Error(), wantText) {
+			t.Errorf("IssueKey returned error %v, want Invalid containing %q", err, wantText)
 		}
 	}
 }
 
-// Also if a caller forgets to ask for the token, and whatever else is wrong with the key.
+// The token check applies even if a caller forgets to ask for the token, and it takes precedence over other
+// problems with the key.
 func TestEveryKeyUseChecksTokenFirst(t *testing.T) {
 	t.Parallel()
 	_, r := requestWithToken(t)
 	k, err := keyring.IssueKey(r)
 	if err != nil || k.Proof() != nil {
-		t.Fatalf("proof %x, %v", k.Proof(), err)
+		t.Fatalf("IssueKey: proof %x, error %v; want a key without a proof", k.Proof(), err)
 	}
+
 	k.State = keyring.KeyRevoked
 	service := k
 	service.Service = "ci"
+
 	for _, v := range []*keyring.Voucher{nil, {Issuer: "https://other.test"}} {
 		_, admit := keyring.AdmitJoin(k, keyring.JoinFacts{Now: r.Now, Roles: k.Grants, Region: "eu", Voucher: v})
 		_, enrol := keyring.EnrolNode(k, keyring.EnrolRequest{Voucher: v})
 		for use, err := range map[string]error{"admit": admit, "enrol": enrol, "call": service.CheckService(r.Now),
 			"resume": keyring.ResumeJoin(k, keyring.Node{}, keyring.JoinIdentity{Voucher: v})} {
 			if !fault.Is(err, fault.Denied) || !strings.Contains(err.Error(), "it demands a token") {
-				t.Errorf("%s with %v: %v", use, v, err)
+				t.Errorf("%s with voucher %v: got error %v, want Denied because a token is required", use, v, err)
 			}
 		}
 	}

@@ -9,9 +9,9 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// A new control node can ship its log before the aggregator has the restored state. Judged by its
-// placeholder, the node would seem to forge the records of a proxy.
-func TestAggregatorDoesNotJudgeRecordsByPlaceholder(t *testing.T) {
+// A new control node can ship its log before the aggregator has the restored state. If the aggregator
+// checked the records against the node's placeholder, they would look like forged proxy records.
+func TestAggregatorDoesNotVerifyRecordsAgainstPlaceholderNode(t *testing.T) {
 	t.Parallel()
 	change := oneChange{Revision: store.Revision{Epoch: 1, Index: 7}, Reset: true,
 		Entries: []store.Entry{state.PutMesh(keyring.Mesh{ID: "m-1"}),
@@ -25,9 +25,9 @@ func TestAggregatorDoesNotJudgeRecordsByPlaceholder(t *testing.T) {
 		State: keyring.NodeActive}})
 
 	if views.Load().Keyring.Node("n-new") == nil {
-		t.Fatal("the view lacks the placeholder")
+		t.Fatal("the view has no placeholder for node n-new, want one")
 	}
 	if writer := views.writerOf("n-new"); writer != nil {
-		t.Errorf("the node's records are judged as %+v", writer)
+		t.Errorf("writerOf(n-new) = %+v, want nil for a placeholder", writer)
 	}
 }

@@ -18,7 +18,7 @@ func deleteRunning(t *testing.T, mesh *nodetest.Mesh, n *nodetest.Region) {
 	t.Helper()
 	mesh.Eventually("the node is deleted", func() bool { return n.TryRemove() == nil })
 	if removed, ok := errors.AsType[*membership.RemovedError](n.AwaitEnd()); !ok || !removed.LogUploaded {
-		t.Fatalf("the node ended with %v", removed)
+		t.Fatalf("the deleted node stopped with RemovedError %v, want one with LogUploaded set", removed)
 	}
 }
 
@@ -44,12 +44,13 @@ func TestLogOfDeletedHealthyNodeVerifies(t *testing.T) {
 		deleteRunning(t, mesh, n)
 
 		if proof := scenario.ProveLog(t, mesh, id); !proof.Complete {
-			t.Errorf("%s: %v, open ends %v", name, proof.Err, proof.OpenEnds)
+			t.Errorf("%s: the log proof is incomplete (error %v, open ends %v), want it complete",
+				name, proof.Err, proof.OpenEnds)
 		}
 	}
 }
 
-func TestDeletedProxyShipsTheRecordsOfItsShutdown(t *testing.T) {
+func TestDeletedProxyShipsShutdownRecords(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -59,13 +60,14 @@ func TestDeletedProxyShipsTheRecordsOfItsShutdown(t *testing.T) {
 	proxy.EventuallyServes(ana)
 	proxy.AwaitReport()
 	ended := proxy.Events(ana)
-	proxy.Status("", nodetest.EchoHost, "/") // only counted, and recorded when the node stops
+	proxy.Status("", nodetest.EchoHost, "/") // anonymous refusals are only counted, and the count is recorded at shutdown
 
 	deleteRunning(t, mesh, proxy)
 	<-ended
 
 	if proof := scenario.ProveLog(t, mesh, id); !proof.Complete {
-		t.Errorf("%v, open ends %v", proof.Err, proof.OpenEnds)
+		t.Errorf("the deleted proxy's log proof is incomplete (error %v, open ends %v), want it complete",
+			proof.Err, proof.OpenEnds)
 	}
 	if !slices.ContainsFunc(mesh.Records(&iapmeshv1.QueryRequest{Node: id, Limit: 100}),
 		func(r *iapmeshv1.QueryResponse) bool { return scenario.Decode(t, r).Kind == audit.KindRefusals }) {
@@ -73,7 +75,8 @@ func TestDeletedProxyShipsTheRecordsOfItsShutdown(t *testing.T) {
 	}
 }
 
-// A copy of the node's data directory could be started, too, and must not declare the end of the log.
+// Someone could also start a copy of the node's data directory, and that copy must not declare the end of
+// the log.
 func TestStartingADeletedNodeDoesNotCloseItsLog(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)

@@ -12,14 +12,14 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// oneChange is a store that holds one state.
+// oneChange is a fake store whose Watch yields a single change.
 type oneChange store.Change
 
 func (c oneChange) Watch(context.Context, store.Revision) iter.Seq2[store.Change, error] {
 	return func(yield func(store.Change, error) bool) { yield(store.Change(c), nil) }
 }
 
-func TestWhatAFollowerMayHold(t *testing.T) {
+func TestFollowerScopeAdmitsOnlyPermittedKeys(t *testing.T) {
 	t.Parallel()
 	group := keyring.RecipientGroup{Name: "assert/eu-west/_", Wraps: []keyring.Wrap{{Node: "n-member"}}}
 	change := oneChange{Revision: store.Revision{Epoch: 1, Index: 7}, Reset: true,
@@ -28,6 +28,7 @@ func TestWhatAFollowerMayHold(t *testing.T) {
 	if err := views.Run(t.Context()); err != nil {
 		t.Fatal(err)
 	}
+
 	wrap := func(group, first, last string) string {
 		return state.WrapPath{Group: group, Version: 1, First: first, Last: last}.String()
 	}
@@ -44,6 +45,7 @@ func TestWhatAFollowerMayHold(t *testing.T) {
 		wrap("control", "n-a", "n-z"): false, state.PrefixWrap + "x": false,
 		state.RecipientGroupPath("control"): false, "secret/x": false,
 	}
+
 	for node, want := range map[string]func(key string) bool{
 		"n-member": func(key string) bool { return member[key] },
 		"n-other": func(key string) bool {
@@ -57,7 +59,7 @@ func TestWhatAFollowerMayHold(t *testing.T) {
 		}
 		for key := range member {
 			if admit(key) != want(key) {
-				t.Errorf("%s may hold %s: %v", node, key, admit(key))
+				t.Errorf("follower %s receives key %s = %v, want the opposite", node, key, admit(key))
 			}
 		}
 	}
@@ -75,13 +77,16 @@ func TestOnlyAggregatorsFollowFormerNodes(t *testing.T) {
 		if err := views.Run(t.Context()); err != nil {
 			t.Fatal(err)
 		}
+
 		version, admit, err := views.followerScope(t.Context(), n.ID, change.Revision)
 		if err != nil || admit(state.FormerPath("n-2")) != want || admit(state.PrefixAuditLoss+"1") != want {
-			t.Errorf("%s: want %t, and no error: %v", role, want, err)
+			t.Errorf("role %s: want former nodes and audit losses replicated = %t and no error; got a different scope or error %v",
+				role, want, err)
 		}
 		versions[version] = true
 	}
+
 	if len(versions) != 2 {
-		t.Error("a proxy that becomes an aggregator would not get the earlier records")
+		t.Error("proxies and aggregators have the same scope version, want different ones so that a promoted proxy gets the earlier records")
 	}
 }

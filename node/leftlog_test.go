@@ -12,7 +12,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// deletedWithRecords is a stopped proxy that was deleted, and has a decision that no aggregator has.
+// deletedWithRecords returns a stopped, deleted proxy whose spool holds a decision that no aggregator has
+// received.
 func deletedWithRecords(mesh *nodetest.Mesh, name string) (proxy *nodetest.Region, id string) {
 	proxy = mesh.AddNode(name, "proxy")
 	id, ana := proxy.NodeID(), mesh.In("eu-west").SignIn("ana@example.com")
@@ -24,7 +25,7 @@ func deletedWithRecords(mesh *nodetest.Mesh, name string) (proxy *nodetest.Regio
 	return proxy, id
 }
 
-func TestLeaveUploadsAndClosesTheLogOfADeletedNode(t *testing.T) {
+func TestLeaveUploadsAndClosesDeletedNodeLog(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -34,23 +35,26 @@ func TestLeaveUploadsAndClosesTheLogOfADeletedNode(t *testing.T) {
 		t.Helper()
 		if !slices.ContainsFunc(mesh.Records(&iapmeshv1.QueryRequest{Node: id, Limit: 100}),
 			func(r *iapmeshv1.QueryResponse) bool { return scenario.Decode(t, r).Decision == audit.Allow }) {
-			t.Error("the aggregator lacks what it decided while it was cut off")
+			t.Error("the aggregator lacks the decision that the proxy recorded while it was cut off")
 		}
 	}
+
 	proxy, id := deletedWithRecords(mesh, "px")
 	if scenario.ProveLog(t, mesh, id).OK {
-		t.Fatal("its log verifies before its end is known")
+		t.Fatal("the deleted proxy's log verifies before Leave, want it unverifiable while its end is unknown")
 	}
+
 	left, err := node.Leave(t.Context(), proxy.Config(), env)
 	if err != nil || left.Unsent != 0 || left.EndUnknown {
-		t.Fatalf("%+v, %v", left, err)
+		t.Fatalf("Leave = %+v, %v; want no unsent records and a known end of the log", left, err)
 	}
 	if proof := scenario.ProveLog(t, mesh, id); !proof.Complete {
-		t.Errorf("%v, %v", proof.Err, proof.OpenEnds)
+		t.Errorf("the log proof after Leave is incomplete (error %v, open ends %v), want it complete",
+			proof.Err, proof.OpenEnds)
 	}
 	wantDecision(id)
 
-	// This one has joined anew, and leaves before it has uploaded its earlier log.
+	// This proxy rejoins under a new ID, and leaves before it has uploaded its earlier log.
 	proxy, id = deletedWithRecords(mesh, "anew")
 	n, err := node.NewIn(t.Context(), proxy.Config(), env)
 	if err == nil {
@@ -63,7 +67,7 @@ func TestLeaveUploadsAndClosesTheLogOfADeletedNode(t *testing.T) {
 		left, err = node.Leave(t.Context(), proxy.Config(), env)
 	}
 	if err != nil || left.NodeID == id || left.Unsent != 0 {
-		t.Fatalf("%+v, %v", left, err)
+		t.Fatalf("Leave after rejoining = %+v, %v; want a new node ID and no unsent records", left, err)
 	}
 	wantDecision(id)
 }

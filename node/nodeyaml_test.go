@@ -25,7 +25,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-func TestCheckReadsTheFilesOfTheBucket(t *testing.T) {
+func TestCheckReadsBucketCredentialAndCAFiles(t *testing.T) {
 	t.Parallel()
 	key := node.Credential{File: buckettest.File(t, "key")}
 	var c node.Config
@@ -34,11 +34,12 @@ func TestCheckReadsTheFilesOfTheBucket(t *testing.T) {
 	if err := c.Check(); err != nil {
 		t.Fatal(err)
 	}
+
 	c.Audit.Bucket.SecretAccessKey.File += ".missing"
 	c.Audit.Bucket.CAFile = key.File
 	for _, want := range []string{"audit.bucket.secret_access_key", "no PEM certificate"} {
 		if err := c.Check(); err == nil || !strings.Contains(err.Error(), want) {
-			t.Errorf("got %v, want %q", err, want)
+			t.Errorf("Check with bad bucket files = %v, want an error containing %q", err, want)
 		}
 	}
 }
@@ -57,13 +58,14 @@ func TestDialOutExcludesListenersAndOtherRoles(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		if err := c.Validate(); (err == nil) != (want == "") || err != nil && !strings.Contains(err.Error(), want) {
-			t.Errorf("%s: %v, want %q", more, err, want)
+			t.Errorf("Validate with %q = %v, want %q (empty means no error)", more, err, want)
 		}
 	}
 }
 
-func TestEntranceInNodeYAML(t *testing.T) {
+func TestValidateChecksEntranceAddress(t *testing.T) {
 	t.Parallel()
 	for more, want := range map[string]string{
 		"dial_out: true\nentrance: sites.example.com":         "",
@@ -77,32 +79,34 @@ func TestEntranceInNodeYAML(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		if err := c.Validate(); (err == nil) != (want == "") || err != nil && !strings.Contains(err.Error(), want) {
-			t.Errorf("%s: %v, want %q", more, err, want)
+			t.Errorf("Validate with %q = %v, want %q (empty means no error)", more, err, want)
 		}
 	}
 }
 
-func TestEntranceInSettings(t *testing.T) {
+func TestParseSettingsChecksEntranceAddress(t *testing.T) {
 	t.Parallel()
 	for name, valid := range map[string]bool{"sites.example.com": true, "sites.example.com:443": true,
 		"https://sites.example.com": false, "0.0.0.0:443": false} {
 		_, err := resource.Parse("mesh.yaml", []byte("{kind: Settings, name: mesh, issuer: 'https://a.example.com', "+
 			"sign_in_host: a.example.com, entrance: '"+name+"'}"))
 		if (err == nil) != valid {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("Settings with entrance %s: got error %v, want valid = %v", name, err, valid)
 		}
 	}
 }
 
-func TestOnlyAKeyThatIsNoSecretStandsInNodeYAML(t *testing.T) {
+func TestConfigAllowsOnlyNonSecretKeyInline(t *testing.T) {
 	t.Parallel()
 	secret, err := keyring.GenerateKey([32]byte{}, nil)
 	if err != nil {
 		t.Fatal(err)
 	}
 	public := secret.AsPublic().String()
-	for yaml, says := range map[string]string{
+
+	for yaml, wantText := range map[string]string{
 		"join: {key: {text: " + public + "}, token: {file: t}}":                      "",
 		"join: {key: {text: " + secret.String() + "}}":                               "begins with iapj_",
 		"join: {key: {text: " + public + ", file: k}}":                               "exactly one of text",
@@ -114,40 +118,43 @@ func TestOnlyAKeyThatIsNoSecretStandsInNodeYAML(t *testing.T) {
 		if err == nil {
 			err = c.Validate()
 		}
-		if got := fmt.Sprint(err); (err == nil) != (says == "") || !strings.Contains(got, says) ||
+
+		if got := fmt.Sprint(err); (err == nil) != (wantText == "") || !strings.Contains(got, wantText) ||
 			strings.Contains(got, secret.String()) {
-			t.Errorf("%s: %v, want %q", yaml, err, says)
+			t.Errorf("config %s: got error %v, want %q (empty means no error) without the secret", yaml, err, wantText)
 		}
 	}
 }
 
-func TestAFailureToGetATokenQuotesNothing(t *testing.T) {
+func TestJoinTokenErrorsDoNotLeakToken(t *testing.T) {
 	t.Parallel()
 	const token = "eyJoZWFk.cGF5bG9hZA.c2lnbmF0dXJl"
 	file := filepath.Join(t.TempDir(), "token")
 	if err := os.WriteFile(file, []byte(token+"\n"), 0o644); err != nil {
 		t.Fatal(err)
 	}
+
 	sh := func(script string) node.JoinToken { return node.JoinToken{Command: []string{"sh", "-c", script, file}} }
 	for _, from := range []node.JoinToken{{File: file}, sh("cat $0")} {
 		if got, err := from.Read(t.Context()); got != token || err != nil {
-			t.Errorf("%v: %q, %v", from, got, err)
+			t.Errorf("Read from %v = %q, %v; want the token", from, got, err)
 		}
 	}
-	for says, from := range map[string]node.JoinToken{
+
+	for wantText, from := range map[string]node.JoinToken{
 		"no such file":                {File: file + "2"},
 		"exit status 3":               sh("cat $0; cat $0 >&2; exit 3"),
 		"not a single JSON Web Token": sh("echo token: $(cat $0)"),
 		"more than 8192 bytes":        sh("cat $0; printf %09000d 0"),
 	} {
 		_, err := from.Read(t.Context())
-		if !fault.Is(err, fault.Unavailable) || !strings.Contains(err.Error(), says) || strings.Contains(err.Error(), "cGF5") {
-			t.Errorf("%v, want %q", err, says)
+		if !fault.Is(err, fault.Unavailable) || !strings.Contains(err.Error(), wantText) || strings.Contains(err.Error(), "cGF5") {
+			t.Errorf("Read returned error %v, want Unavailable containing %q and no part of the token", err, wantText)
 		}
 	}
 }
 
-func TestFilesFromWindows(t *testing.T) {
+func TestFilesWithBOMOrUTF16AreAccepted(t *testing.T) {
 	t.Parallel()
 	public, private, _ := ed25519.GenerateKey(nil)
 	template := &x509.Certificate{DNSNames: []string{"a.example.com"}}
@@ -158,6 +165,7 @@ func TestFilesFromWindows(t *testing.T) {
 	cert := pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der})
 	der, _ = x509.MarshalPKCS8PrivateKey(private)
 	key := pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: der})
+
 	for name, save := range map[string]func([]byte) []byte{
 		"BOM": func(text []byte) []byte { return slices.Concat([]byte("\uFEFF"), text) },
 		"UTF-16": func(text []byte) []byte {
@@ -175,39 +183,42 @@ func TestFilesFromWindows(t *testing.T) {
 			}
 			return path
 		}
+
 		files := []proxy.CertificateFiles{{CertFile: file(cert, cert), KeyFile: file(key)}}
 		loaded, err := proxy.LoadCertificates(files, nil, nil)
 		if err != nil {
-			t.Fatalf("%s: %v", name, err)
+			t.Fatalf("%s: LoadCertificates: %v", name, err)
 		}
 		chain, err := loaded.GetCertificate(&tls.ClientHelloInfo{ServerName: "a.example.com"})
 		if err != nil || len(chain.Certificate) != 2 {
-			t.Errorf("%s: want a chain of two certificates: %v", name, err)
+			t.Errorf("%s: GetCertificate gave error %v or the wrong chain, want a chain of two certificates", name, err)
 		}
+
 		store := node.Store{Endpoints: []string{"https://127.0.0.1:2379"}}
 		store.TLS.CAFile, store.TLS.CertFile, store.TLS.KeyFile = file(cert), file(cert), file(key)
 		if _, err := store.EtcdConfig("n", "127.0.0.1:1"); err != nil {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: EtcdConfig: %v", name, err)
 		}
+
 		if got, err := (node.Credential{File: file([]byte("token\r\n"))}).Read(); got != "token" {
-			t.Errorf("%s: credential %q, %v", name, got, err)
+			t.Errorf("%s: credential = %q, %v; want \"token\"", name, got, err)
 		}
 		if got, err := node.ReadConfig("f", bytes.NewReader(save([]byte("name: n\r\n")))); got.Name != "n" {
-			t.Errorf("%s: node.yaml has the name %q, %v", name, got.Name, err)
+			t.Errorf("%s: name in node.yaml = %q, error %v; want \"n\"", name, got.Name, err)
 		}
 		if got, err := profile.Parse(save([]byte(`{"roots": "r"}`))); err != nil || got.Roots != "r" {
-			t.Errorf("%s: profile: %v", name, err)
+			t.Errorf("%s: profile.Parse gave error %v or the wrong roots, want \"r\"", name, err)
 		}
 	}
 }
 
-func TestUnitsInNodeYAML(t *testing.T) {
+func TestConfigParsesSizeAndDurationUnits(t *testing.T) {
 	t.Parallel()
 	c, err := node.ReadConfig("f", strings.NewReader(
 		"name: n\naudit: {segment_bytes: 64MiB, max_bytes: 1GiB, keep_bytes: 100GB, keep: 90d}\n"))
 	if a := c.Audit; err != nil || a.SegmentBytes != 64<<20 || a.MaxBytes != 1<<30 || a.KeepBytes != 1e11 ||
 		time.Duration(a.Keep) != 90*24*time.Hour {
-		t.Errorf("%+v, %v", a, err)
+		t.Errorf("audit config = %+v, error %v; want 64 MiB, 1 GiB, 100 GB and 90 days", a, err)
 	}
 }
 
@@ -223,7 +234,7 @@ func TestPprofListensOnlyOnLoopback(t *testing.T) {
 			Listen: node.Listen{Pprof: address}}
 		err := c.Validate()
 		if (err == nil) != valid || err != nil && !strings.Contains(err.Error(), "expected a loopback IP address") {
-			t.Errorf("%q: got %v, want valid: %v", address, err, valid)
+			t.Errorf("Validate with listen.pprof %q = %v, want valid = %v", address, err, valid)
 		}
 	}
 }

@@ -12,7 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-// wrongValues are what people write into a field of a kind by mistake.
+// wrongValues returns typical mistaken values for a field of the given kind.
 func wrongValues(kind reflect.Kind) []any {
 	switch kind {
 	case reflect.String:
@@ -27,22 +27,24 @@ func wrongValues(kind reflect.Kind) []any {
 	return nil
 }
 
-// spoil gives each field below v each wrong value in turn, and calls try meanwhile.
-func spoil(v reflect.Value, path string, try func(change string)) {
+// forEachWrongValue sets each field below v to each wrong value in turn, and calls try while the value is
+// set.
+func forEachWrongValue(v reflect.Value, path string, try func(change string)) {
 	was := reflect.ValueOf(v.Interface())
 	defer v.Set(was)
+
 	switch v.Kind() {
 	case reflect.Struct:
 		for i := range v.NumField() {
 			if field := v.Type().Field(i); field.IsExported() {
-				spoil(v.Field(i), path+"."+field.Name, try)
+				forEachWrongValue(v.Field(i), path+"."+field.Name, try)
 			}
 		}
 	case reflect.Slice:
 		if v.Len() == 0 {
 			v.Set(reflect.MakeSlice(v.Type(), 1, 1))
 		}
-		spoil(v.Index(0), path+"[0]", try)
+		forEachWrongValue(v.Index(0), path+"[0]", try)
 	default:
 		for _, value := range wrongValues(v.Kind()) {
 			if wrong := reflect.ValueOf(value).Convert(v.Type()); !wrong.Equal(was) {
@@ -53,8 +55,9 @@ func spoil(v reflect.Value, path string, try func(change string)) {
 	}
 }
 
-// A part that refuses a value which Preflight accepts would make check say OK before the restart fails.
-func TestNoPartRefusesWhatPreflightAccepts(t *testing.T) {
+// If a component rejected a value that Preflight accepts, the check command would report success and the
+// restart would then fail.
+func TestComponentsAcceptEveryConfigThatPreflightAccepts(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -63,9 +66,10 @@ func TestNoPartRefusesWhatPreflightAccepts(t *testing.T) {
 	c := home.Config()
 	const anyPort = "127.0.0.1:0"
 	c.Listen = node.Listen{Mesh: anyPort, Gossip: anyPort, Proxy: anyPort, Console: anyPort}
+
 	accepted := 0
 	try := func(change string) {
-		if c.Preflight(false) != nil || strings.HasPrefix(change, ".Seal") { // check tries the key providers, too
+		if c.Preflight(false) != nil || strings.HasPrefix(change, ".Seal") { // the check command also tests the key providers
 			return
 		}
 		accepted++
@@ -74,17 +78,19 @@ func TestNoPartRefusesWhatPreflightAccepts(t *testing.T) {
 			err = n.Assemble(t.Context())
 		}
 		if err != nil {
-			t.Errorf("%s passes Preflight, but: %v", change, err)
+			t.Errorf("%s passes Preflight, but assembling the node fails: %v", change, err)
 		}
 	}
-	spoil(reflect.ValueOf(&c).Elem(), "", try)
+
+	forEachWrongValue(reflect.ValueOf(&c).Elem(), "", try)
 	if accepted == 0 {
-		t.Errorf("no change was accepted: %v", c.Preflight(false))
+		t.Errorf("Preflight accepted no variation of the config, want at least one; on the original it returns %v",
+			c.Preflight(false))
 	}
 
 	c.Store = node.Store{Engine: "etcd", Endpoints: []string{"https://127.0.0.1:1"},
 		TLS: node.StoreTLS{CAFile: filepath.Join(t.TempDir(), "missing")}}
 	if err := c.Preflight(false); err == nil || !strings.Contains(err.Error(), "store.tls.ca_file") {
-		t.Errorf("without the CA of etcd: %v", err)
+		t.Errorf("Preflight with a missing etcd CA file = %v, want an error naming store.tls.ca_file", err)
 	}
 }

@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/node"
 )
 
-func TestOnlyAJoinKeyAtItsSourceIsChecked(t *testing.T) {
+func TestSelfCheckRereadsJoinKeyOnlyFromOriginalSource(t *testing.T) {
 	const key = "the key"
 	credentials, file := t.TempDir(), filepath.Join(t.TempDir(), "join.key")
 	copied := filepath.Join(credentials, "join-key")
@@ -32,7 +32,7 @@ func TestOnlyAJoinKeyAtItsSourceIsChecked(t *testing.T) {
 		"the path of such a credential":   {node.Credential{File: copied}, true, false},
 	} {
 		if got := node.RereadJoinKey(tc.source, tc.reread); (got == key) != tc.wanted {
-			t.Errorf("%s: got %q", name, got)
+			t.Errorf("%s: RereadJoinKey = %q, want the key returned = %v", name, got, tc.wanted)
 		}
 	}
 }

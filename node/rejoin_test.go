@@ -20,7 +20,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestAProxyThatLeftByRuleStopsAndJoinsAnewWithItsAuditLog(t *testing.T) {
+func TestAutoRemovedProxyRejoinsAndUploadsAuditLog(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -30,54 +30,60 @@ func TestAProxyThatLeftByRuleStopsAndJoinsAnewWithItsAuditLog(t *testing.T) {
 		r.LeaveAfter = durationpb.New(keyring.MinLeaveAfter)
 	})
 	fleet := nodetest.NodeOptions{Key: key, Region: "eu-west"}
-	peer, told, unsent := mesh.AddNodeWith("peer", fleet), mesh.AddNodeWith("told", fleet),
+	peer, notified, unsent := mesh.AddNodeWith("peer", fleet), mesh.AddNodeWith("told", fleet),
 		mesh.AddNodeWith("unsent", fleet)
-	former := map[*nodetest.Region]string{told: told.NodeID(), unsent: unsent.NodeID()}
+	formerIDs := map[*nodetest.Region]string{notified: notified.NodeID(), unsent: unsent.NodeID()}
 	ana := control.SignIn("ana@example.com")
-	mesh.Eventually("all that it has written is stored", func() bool {
-		end := told.Node().AuditLogEnd
+
+	mesh.Eventually("the aggregator has stored the proxy's whole audit log", func() bool {
+		end := notified.Node().AuditLogEnd
 		return end.GetSize() > 0 && end.Stored == end.Size
 	})
+
 	mesh.Cut("told")
 	mesh.Cut("unsent")
 	unsent.EventuallyServes(ana)
 	unsent.Stop()
 	mesh.Heal("unsent")
+
 	scenario.OutlastLeaveAfter(mesh, 2)
 	change := mesh.Apply(mesh.Configuration() + "---\n{kind: Zone, name: later}\n")
 	if len(change.Unconfirmed) != 2 || mesh.WatchRollout(change, true) != nil {
-		t.Fatalf("a change after they have left: %v", change)
+		t.Fatalf("change after two proxies left = %v, want 2 unconfirmed nodes and a successful rollout", change)
 	}
 
-	if proof := scenario.ProveLog(t, mesh, former[told]); !proof.OK || proof.Complete {
-		t.Errorf("only its end should be unknown: %v, %v", proof.Err, proof.Losses)
+	if proof := scenario.ProveLog(t, mesh, formerIDs[notified]); !proof.OK || proof.Complete {
+		t.Errorf("proof of the departed proxy's log: error %v, losses %v; want it valid, with only its end unknown",
+			proof.Err, proof.Losses)
 	}
 
-	// Only another proxy can tell it. That stops it, but not for good.
-	told.Serves(ana, http.StatusOK)
+	// With the control node cut off, only another proxy can tell the proxy that it has left. The proxy then
+	// stops serving, but not permanently.
+	notified.Serves(ana, http.StatusOK)
 	mesh.Cut("eu-west")
 	mesh.Heal("told")
-	told.Stop() // it asks at its start, too, which saves the pause between two rounds
-	told.Start()
-	mesh.Eventually("it serves nobody", func() bool {
-		return ana.Poll(told, nodetest.EchoHost, "/whoami") == http.StatusMisdirectedRequest
+	notified.Stop() // a restart makes it ask at once, instead of waiting for the next round
+	notified.Start()
+	mesh.Eventually("the departed proxy refuses requests with status 421", func() bool {
+		return ana.Poll(notified, nodetest.EchoHost, "/whoami") == http.StatusMisdirectedRequest
 	})
 	peer.Serves(ana, http.StatusOK)
-	told.Stop()
+	notified.Stop()
 	mesh.Heal("eu-west")
 
-	told.Configure(func(c *node.Config) { c.Join.Key.File += ".deleted" })
-	told.Start()
-	if removed, ok := errors.AsType[*membership.RemovedError](told.AwaitEnd()); !ok || !removed.ByRule() {
-		t.Fatalf("without a key, it ended by %v", told.AwaitEnd())
+	notified.Configure(func(c *node.Config) { c.Join.Key.File += ".deleted" })
+	notified.Start()
+	if removed, ok := errors.AsType[*membership.RemovedError](notified.AwaitEnd()); !ok || !removed.ByRule() {
+		t.Fatalf("without a join key, the proxy stopped with %v, want a RemovedError caused by the key's leave_after rule",
+			notified.AwaitEnd())
 	}
-	told.Configure(func(c *node.Config) { c.Join.Key.File = key.File })
-	told.Start()
-	if err := told.AwaitEnd(); !node.StartsAnew(err) {
-		t.Fatalf("with a key, it ended by %v", err)
+	notified.Configure(func(c *node.Config) { c.Join.Key.File = key.File })
+	notified.Start()
+	if err := notified.AwaitEnd(); !node.StartsAnew(err) {
+		t.Fatalf("with a join key, the proxy stopped with %v, want an error that restarts it as a new node", err)
 	}
 
-	// As if no aggregator had answered it before it joined anew.
+	// Rejoin as if no aggregator had been reachable to receive the earlier log.
 	n, err := node.NewIn(t.Context(), unsent.Config(), node.Env{Now: mesh.Now})
 	if err == nil {
 		err = n.JoinAnew(t.Context())
@@ -85,31 +91,33 @@ func TestAProxyThatLeftByRuleStopsAndJoinsAnewWithItsAuditLog(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if scenario.ProveLog(t, mesh, former[unsent]).OK {
-		t.Error("its log verifies before its last records have arrived")
+	if scenario.ProveLog(t, mesh, formerIDs[unsent]).OK {
+		t.Error("the earlier log verifies before its last records have arrived, want it unverifiable")
 	}
 
-	for r, id := range former {
+	for r, id := range formerIDs {
 		r.Start()
 		r.AwaitReady()
 		r.EventuallyServes(ana)
-		mesh.Eventually("the earlier log is deleted", func() bool {
+		mesh.Eventually("the proxy has deleted its earlier log from the spool", func() bool {
 			_, err := os.Stat(filepath.Join(r.DataDir(), "spool", "former", id))
 			return os.IsNotExist(err)
 		})
 		if proof := scenario.ProveLog(t, mesh, id); r.NodeID() == id || !proof.Complete {
-			t.Errorf("%s was %s, and is %s: %v, %v", r.Name, id, r.NodeID(), proof.Err, proof.OpenEnds)
+			t.Errorf("%s: former ID %s, current ID %s, proof error %v, open ends %v; want a new ID and a complete earlier log",
+				r.Name, id, r.NodeID(), proof.Err, proof.OpenEnds)
 		}
 	}
-	records := mesh.Records(&iapmeshv1.QueryRequest{Node: former[unsent], Limit: 100})
+
+	records := mesh.Records(&iapmeshv1.QueryRequest{Node: formerIDs[unsent], Limit: 100})
 	if !slices.ContainsFunc(records, func(r *iapmeshv1.QueryResponse) bool {
 		return scenario.Decode(t, r).Decision == audit.Allow
 	}) {
-		t.Error("the aggregator lacks what it decided while it was cut off")
+		t.Error("the aggregator lacks the decision that the proxy recorded while it was cut off")
 	}
 }
 
-func TestASiteJoinsAnewAtTheEntranceWithItsAuditLog(t *testing.T) {
+func TestDialOutProxyRejoinsViaEntranceAndUploadsLog(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -122,10 +130,12 @@ func TestASiteJoinsAnewAtTheEntranceWithItsAuditLog(t *testing.T) {
 	plant := mesh.AddNodeWith("plant", nodetest.NodeOptions{Key: key, Region: "eu-west", DialOut: true,
 		Entrance: name})
 	former := plant.NodeID()
+
 	mesh.Cut("plant") // its last records stay in the spool
 	plant.Stop()
 	mesh.Heal("plant")
 	scenario.OutlastLeaveAfter(mesh, 1)
+
 	n, err := node.NewIn(t.Context(), plant.Config(), node.Env{Now: mesh.Now})
 	if err == nil {
 		err = n.JoinAnew(t.Context())
@@ -133,13 +143,15 @@ func TestASiteJoinsAnewAtTheEntranceWithItsAuditLog(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	plant.Start()
 	plant.AwaitReady()
-	mesh.Eventually("the earlier log is deleted", func() bool {
+	mesh.Eventually("the proxy has deleted its earlier log from the spool", func() bool {
 		_, err := os.Stat(filepath.Join(plant.DataDir(), "spool", "former", former))
 		return os.IsNotExist(err)
 	})
 	if proof := scenario.ProveLog(t, mesh, former); plant.NodeID() == former || !proof.Complete {
-		t.Errorf("it was %s, and is %s: %v, %v", former, plant.NodeID(), proof.Err, proof.OpenEnds)
+		t.Errorf("former ID %s, current ID %s, proof error %v, open ends %v; want a new ID and a complete earlier log",
+			former, plant.NodeID(), proof.Err, proof.OpenEnds)
 	}
 }

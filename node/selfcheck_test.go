@@ -25,7 +25,7 @@ func replaceFile(t *testing.T, path, content string) (undo func()) {
 	return func() { must.Do(t, os.WriteFile(path, was, 0o600)) }
 }
 
-func TestSelfCheckFindsWhatBlocksARestart(t *testing.T) {
+func TestSelfCheckWarnsAboutProblemsThatBlockRestart(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -56,9 +56,9 @@ func TestSelfCheckFindsWhatBlocksARestart(t *testing.T) {
 	reload = unchanged
 	check := node.NewSelfCheck(running, func() (node.Config, error) { return reload() })
 	for _, tc := range []struct {
-		name  string
-		spoil func() (undo func())
-		want  string
+		name      string
+		breakNode func() (undo func())
+		want      string
 	}{
 		{"half a renewal", file(files.CertFile, certtest.New("new", 0, 90*certtest.Day).PEM), files.CertFile},
 		{"a missing key", file(files.KeyFile, ""), files.KeyFile},
@@ -88,27 +88,27 @@ func TestSelfCheckFindsWhatBlocksARestart(t *testing.T) {
 			return node.ReadConfig("node.yaml", strings.NewReader("name: a\n"+secret+": b\n"))
 		}), "an error at node.yaml:2"},
 	} {
-		undo := tc.spoil()
+		undo := tc.breakNode()
 		check.Round(t.Context())
 		if got := check.Warnings(); len(got) > 0 {
-			t.Errorf("%s: a single round gives %v", tc.name, got)
+			t.Errorf("%s: warnings after one round = %v, want none until the second round", tc.name, got)
 		}
 
 		check.Round(t.Context())
 		got := check.Warnings()
 		if len(got) != 1 || !strings.Contains(got[0].Text, tc.want) || strings.Contains(got[0].Text, secret) {
-			t.Errorf("%s: got %v, want %q", tc.name, got, tc.want)
+			t.Errorf("%s: warnings = %v, want one that contains %q and not the secret", tc.name, got, tc.want)
 		}
 
 		undo()
 		check.Round(t.Context())
 		if got := check.Warnings(); len(got) > 0 {
-			t.Errorf("%s: after the repair: %v", tc.name, got)
+			t.Errorf("%s: warnings after the repair = %v, want none", tc.name, got)
 		}
 	}
 }
 
-func TestHangingSelfCheckBlocksNothing(t *testing.T) {
+func TestHangingSelfCheckDoesNotBlockWarningsOrShutdown(t *testing.T) {
 	t.Parallel()
 	hanging := make(chan struct{})
 	check := node.NewSelfCheck(node.Config{}, func() (node.Config, error) {
@@ -122,7 +122,7 @@ func TestHangingSelfCheckBlocksNothing(t *testing.T) {
 
 	<-hanging
 	if got := check.Warnings(); len(got) > 0 {
-		t.Errorf("got %v", got)
+		t.Errorf("warnings while the self-check hangs = %v, want none", got)
 	}
 	stop()
 	must.Do(t, <-ended)

@@ -23,16 +23,16 @@ func (f closerFunc) Close() error {
 	return nil
 }
 
-func TestEveryWayToStopHasTheDeadline(t *testing.T) {
+func TestEveryShutdownPathMeetsDeadline(t *testing.T) {
 	t.Parallel()
 	const delay = 10 * time.Second
-	cause := raftstore.ErrRewritten // after which a node that has stopped starts anew
+	cause := raftstore.ErrRewritten // normally makes a stopped node restart
 	for name, c := range map[string]struct {
 		signal bool
-		// What the node does; stuck is a task that waits for the disk.
-		does   func(s *shutdown, stages func(...task) error, stuck task) error
-		within time.Duration
-		says   string
+		// run is the node's activity. The stuck task blocks on the disk.
+		run      func(s *shutdown, stages func(...task) error, stuck task) error
+		within   time.Duration
+		wantText string
 	}{
 		"a signal": {true, func(_ *shutdown, stages func(...task) error, stuck task) error {
 			return stages(stuck)
@@ -66,11 +66,13 @@ func TestEveryWayToStopHasTheDeadline(t *testing.T) {
 					<-disk
 					return nil
 				}}
+
 				ctx, signal := context.WithCancel(t.Context())
 				defer signal()
 				if c.signal {
 					signal()
 				}
+
 				var portClosed, foundationRuns atomic.Bool
 				foundation := task{"mesh port", func(ctx context.Context) error {
 					foundationRuns.Store(true)
@@ -78,19 +80,22 @@ func TestEveryWayToStopHasTheDeadline(t *testing.T) {
 					<-ctx.Done()
 					return nil
 				}}
+
 				began := time.Now()
 				err := withDeadline(ctx, delay, slog.New(slog.DiscardHandler), func(s *shutdown) error {
 					s.ownPort(closerFunc(func() { portClosed.Store(true) }))
-					return c.does(s, func(serving ...task) error { return s.runStages(ctx, []task{foundation}, serving) }, stuck)
+					return c.run(s, func(serving ...task) error { return s.runStages(ctx, []task{foundation}, serving) }, stuck)
 				})
+
 				if took := time.Since(began); took != c.within {
-					t.Errorf("it took %s, want %s", took, c.within)
+					t.Errorf("shutdown took %s, want %s", took, c.within)
 				}
-				if !errors.Is(err, errAbandoned) || !strings.Contains(err.Error(), c.says) || StartsAnew(err) {
-					t.Errorf("%v; want an error that ends the process and says %q", err, c.says)
+				if !errors.Is(err, errAbandoned) || !strings.Contains(err.Error(), c.wantText) || StartsAnew(err) {
+					t.Errorf("withDeadline returned %v, want an error that ends the process and contains %q", err, c.wantText)
 				}
 				if !portClosed.Load() || foundationRuns.Load() {
-					t.Errorf("the port is closed: %v; the stage below still runs: %v", portClosed.Load(), foundationRuns.Load())
+					t.Errorf("after the shutdown, port closed = %v and lower stage running = %v; want true and false",
+						portClosed.Load(), foundationRuns.Load())
 				}
 			})
 		})
@@ -107,7 +112,7 @@ func TestSupervisorsWaitLongerThanTheDeadline(t *testing.T) {
 	} {
 		text, err := os.ReadFile("../deploy/" + file)
 		if err != nil || !strings.Contains(string(text), want) {
-			t.Errorf("deploy/%s does not say %q (%v)", file, want, err)
+			t.Errorf("deploy/%s does not contain %q (read error: %v)", file, want, err)
 		}
 	}
 }

@@ -12,7 +12,7 @@ import (
 
 func anyRequest(*policy.Request) bool { return true }
 
-// accessText writes down an answer: POLICY WHO: WHEN and WHEN; …, and what is denied after a minus.
+// accessText formats an Access result as "POLICY WHO: WHEN and WHEN; …". Deny terms start with a minus.
 func accessText(a policy.Access) string {
 	var out []string
 	for _, term := range slices.Concat(a.Allow, a.Deny) {
@@ -25,13 +25,14 @@ func accessText(a policy.Access) string {
 		}
 		out = append(out, text)
 	}
+
 	if a.Always() {
 		out = append(out, "always")
 	}
 	return strings.Join(append(out, a.Reason), "; ")
 }
 
-func TestAccessSaysOnWhatItDepends(t *testing.T) {
+func TestAccessListsConditionsOfEachRule(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		allow, deny, cedar string
@@ -77,46 +78,49 @@ func TestAccessSaysOnWhatItDepends(t *testing.T) {
 					*list = "[]"
 				}
 			}
+
 			r := anaReads()
 			if tc.edit != nil {
 				tc.edit(r)
 			}
+
 			got := compile(t, wiki(t, tc.allow, tc.deny, tc.cedar)).Access(r, anyRequest)
 			if text := accessText(got); text != tc.want {
-				t.Errorf("got  %s\nwant %s", text, tc.want)
+				t.Errorf("Access:\ngot  %s\nwant %s", text, tc.want)
 			}
 		})
 	}
 }
 
-func TestAccessLooksOnlyAtRequestsThatReachTheRoute(t *testing.T) {
+func TestAccessIgnoresRequestsThatCannotReachRoute(t *testing.T) {
 	t.Parallel()
 	s := compile(t, wiki(t, `[{groups: [okta/eng], paths: [/elsewhere/]}]`, `[]`, ""))
 	here := func(r *policy.Request) bool { return strings.HasPrefix(r.Path, "/api") }
 	if got := s.Access(anaReads(), here); len(got.Allow) != 0 {
-		t.Errorf("allowed: %+v", got)
+		t.Errorf("Access = %+v, want no allow terms", got)
 	}
 }
 
-func TestUsersWithTheSameAccess(t *testing.T) {
+func TestSameAccessGroupsUsersWithEqualAccess(t *testing.T) {
 	t.Parallel()
 	groups := compile(t, wiki(t, `[{groups: [okta/eng]}]`, `[]`, ""))
 	emails := compile(t, wiki(t, `[{groups: [okta/eng]}, {emails: [bob@example.com]}]`, `[]`, ""))
 	ana := identity.Identity{Subject: "okta/ana", Email: "ana@example.com", Groups: []string{"okta/eng", "okta/x"}}
 	bob := identity.Identity{Subject: "okta/bob", Email: "bob@example.com", Groups: []string{"okta/eng"}}
 	eve := identity.Identity{Subject: "okta/eve", Groups: []string{"okta/x"}}
+
 	for name, same := range map[string]bool{
 		"two in the same group":            groups.SameAccess("wiki", &ana) == groups.SameAccess("wiki", &bob),
 		"one in another group":             groups.SameAccess("wiki", &ana) != groups.SameAccess("wiki", &eve),
 		"one whose address a policy names": emails.SameAccess("wiki", &ana) != emails.SameAccess("wiki", &bob),
 	} {
 		if !same {
-			t.Error(name)
+			t.Errorf("%s: SameAccess keys compare wrongly; want them equal only for users with the same access", name)
 		}
 	}
 }
 
-// With 10,000 people in 100 groups, who may open a route is found at once.
+// Finding who may open a route must be fast, even with 10,000 users in 100 groups.
 func BenchmarkAccess(b *testing.B) {
 	s := compile(b, wiki(b, `[{groups: [okta/eng], hours: office, mfa: 1h}, {groups: [okta/ops], paths: [/a/, /b/]}]`,
 		`[{paths: [/admin/]}]`, ""))

@@ -12,7 +12,8 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// thousandByFive is the budget's case: 1,000 routes with five policies each, in 20 zones.
+// thousandByFive returns the configuration that the performance budget refers to: 1,000 routes with five
+// policies each, in 20 zones.
 func thousandByFive(t testing.TB) policy.Source {
 	t.Helper()
 	src := policy.Source{
@@ -20,6 +21,7 @@ func thousandByFive(t testing.TB) policy.Source {
 		Schedules: []policy.Schedule{{Name: "office", TimeZone: "Europe/Paris", Days: []string{"mon-fri"},
 			From: "09:00", To: "18:00"}},
 	}
+
 	for z := range 20 {
 		src.Zones = append(src.Zones, policy.Zone{Name: fmt.Sprintf("zone%d", z)})
 	}
@@ -42,8 +44,9 @@ func BenchmarkDecide1000x5(b *testing.B) {
 	s := compile(b, thousandByFive(b))
 	r := anaReads(func(r *policy.Request) { r.Route = "route500" })
 	if d := s.Decide(r); !d.Allow {
-		b.Fatalf("got %+v", d)
+		b.Fatalf("Decide = %+v, want it allowed", d)
 	}
+
 	b.Run("indexed", func(b *testing.B) {
 		b.ReportAllocs()
 		began := cpuTime(b)
@@ -52,18 +55,20 @@ func BenchmarkDecide1000x5(b *testing.B) {
 		}
 		b.ReportMetric(float64(cpuTime(b)-began)/float64(b.N), "cpu-ns/op")
 	})
-	b.Run("refused", func(b *testing.B) { // with what would have allowed it
+
+	b.Run("refused", func(b *testing.B) { // includes the search for the nearest allow rule
 		refused := anaReads(func(r *policy.Request) { r.Route, r.Principal.Groups, r.Principal.AMR = "route500", nil, nil })
 		b.ReportAllocs()
 		began := cpuTime(b)
 		for b.Loop() {
 			if d := s.Decide(refused); d.Allow {
-				b.Fatal("allowed")
+				b.Fatal("the request was allowed, want it denied")
 			}
 			s.Nearest(refused)
 		}
 		b.ReportMetric(float64(cpuTime(b)-began)/float64(b.N), "cpu-ns/op")
 	})
+
 	b.Run("refused, 200 policies", func(b *testing.B) {
 		all := make([]string, 200)
 		for i := range all {
@@ -73,11 +78,12 @@ func BenchmarkDecide1000x5(b *testing.B) {
 		began := cpuTime(b)
 		for b.Loop() {
 			if id, _ := s.Nearest(anaReads()); id == "" {
-				b.Fatal("none")
+				b.Fatal("Nearest found no rule")
 			}
 		}
 		b.ReportMetric(float64(cpuTime(b)-began)/float64(b.N), "cpu-ns/op")
 	})
+
 	for name, group := range map[string]string{"names": "team-%d", "LDAP": "cn=team-%d,ou=groups,dc=example"} {
 		b.Run("a deny, 50 groups, "+name, func(b *testing.B) {
 			s := compile(b, wiki(b, "[{authenticated: true}]", "[{groups: [okta/contractors]}]", ""))
@@ -93,6 +99,7 @@ func BenchmarkDecide1000x5(b *testing.B) {
 			b.ReportMetric(float64(cpuTime(b)-began)/float64(b.N), "cpu-ns/op")
 		})
 	}
+
 	b.Run("parallel", func(b *testing.B) {
 		b.RunParallel(func(pb *testing.PB) {
 			for pb.Next() {
@@ -100,7 +107,8 @@ func BenchmarkDecide1000x5(b *testing.B) {
 			}
 		})
 	})
-	b.Run("naive", func(b *testing.B) { // what the index saves: every policy of the mesh, for each request
+
+	b.Run("naive", func(b *testing.B) { // without the index, every policy of the mesh is evaluated for each request
 		all := cedar.NewPolicySet()
 		var policies []policy.Policy
 		for i := range 1000 {
@@ -113,6 +121,7 @@ func BenchmarkDecide1000x5(b *testing.B) {
 			}
 			all.Add(cedar.PolicyID(p.ID), &parsed)
 		}
+
 		req := cedar.Request{
 			Principal: cedar.NewEntityUID("User", "okta/ana"), Action: cedar.NewEntityUID("Action", "GET"),
 			Resource: cedar.NewEntityUID("Route", "route500"),
@@ -124,8 +133,8 @@ func BenchmarkDecide1000x5(b *testing.B) {
 	})
 }
 
-// cpuTime is what the process has used: on a busy machine it says more than the clock does. The collector is
-// included.
+// cpuTime returns the CPU time that the process has used, including garbage collection. On a busy machine,
+// it is more meaningful than wall time.
 func cpuTime(b *testing.B) time.Duration {
 	var u syscall.Rusage
 	if err := syscall.Getrusage(syscall.RUSAGE_SELF, &u); err != nil {

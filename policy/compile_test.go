@@ -9,9 +9,9 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-const anywhere = `permit (principal, action, resource)`
+const permitAll = `permit (principal, action, resource)`
 
-func TestCompileRefuses(t *testing.T) {
+func TestCompileRejectsInvalidSource(t *testing.T) {
 	t.Parallel()
 	text := func(cedar string) func(*policy.Source) {
 		return func(s *policy.Source) {
@@ -24,69 +24,70 @@ func TestCompileRefuses(t *testing.T) {
 	deny := func(it policy.Item) func(*policy.Source) {
 		return func(s *policy.Source) { s.Routes[0].Deny = []policy.Item{it} }
 	}
+
 	for name, tc := range map[string]struct {
 		edit func(*policy.Source)
-		want []string // all must be in the message
+		want []string // the error must contain all of these
 	}{
 		"parse error": {text("@id(\"a\")\npermit (principal, action, resource) wen { true };"),
 			[]string{"mesh.yaml:20: policy text", "wen"}},
-		"no id": {text(anywhere + ";"), []string{"mesh.yaml:20:1", "needs an id"}},
-		"same id in one text": {text(`@id("a") ` + anywhere + ";\n" + `@id("a") ` + anywhere + ";"),
+		"no id": {text(permitAll + ";"), []string{"mesh.yaml:20:1", "needs an id"}},
+		"same id in one text": {text(`@id("a") ` + permitAll + ";\n" + `@id("a") ` + permitAll + ";"),
 			[]string{"mesh.yaml:21:1", `id "a" is already in use: mesh.yaml:20:1`}},
-		"id of a short form": {text(`@id("wiki#0") ` + anywhere + ";"),
+		"id of a short form": {text(`@id("wiki#0") ` + permitAll + ";"),
 			[]string{`id "wiki#0" is already in use: mesh.yaml:1`}},
 		"no policy": {text("// nothing"), []string{"no policies found"}},
-		"unknown attribute": {text(`@id("a") ` + anywhere +
+		"unknown attribute": {text(`@id("a") ` + permitAll +
 			` when { context.session.keyringAg > duration("1h") };`),
 			[]string{"keyringAg", `did you mean "keyringAge"?`}},
-		"optional attribute": {text(`@id("a") ` + anywhere +
+		"optional attribute": {text(`@id("a") ` + permitAll +
 			` when { context.session.mfaAge > duration("1h") };`), []string{"optional attribute"}},
 		"unknown entity type": {text(`@id("a") permit (principal is Usr, action, resource);`),
 			[]string{"unrecognized entity type `Usr`", `did you mean "User"?`}},
 		"unknown action": {text(`@id("a") permit (principal, action == Action::"get", resource);`),
 			[]string{`Action::"get"`}},
-		"type error": {text(`@id("a") ` + anywhere + ` when { context.session.keyringAge == "yes" };`),
+		"type error": {text(`@id("a") ` + permitAll + ` when { context.session.keyringAge == "yes" };`),
 			[]string{"a: "}},
 		"unknown route": {text(`@id("a") permit (principal, action, resource == Route::"wikki");`),
 			[]string{`no route "wikki"`, `did you mean "wiki"?`}},
 		"unknown zone": {text(`@id("a") permit (principal, action, resource in Zone::"internl");`),
 			[]string{`no zone "internl"`, `did you mean "internal"?`}},
-		"unknown zone within": {text(`@id("a") ` + anywhere + ` when { resource in Zone::"internl" };`),
+		"unknown zone within": {text(`@id("a") ` + permitAll + ` when { resource in Zone::"internl" };`),
 			[]string{`no zone "internl"`}},
-		"unknown region": {text(`@id("a") ` + anywhere +
+		"unknown region": {text(`@id("a") ` + permitAll +
 			` when { context.session.region == Region::"eu-wst" };`),
 			[]string{`no region "eu-wst"`, `did you mean "eu-west"?`}},
 		"unknown anonymous": {text(`@id("a") permit (principal == Anonymous::"nobody", action, resource);`),
 			[]string{`no anonymous "nobody"`}},
-		"unknown schedule": {text(`@id("a") ` + anywhere + ` when { context.time.active.contains("ofice") };`),
+		"unknown schedule": {text(`@id("a") ` + permitAll + ` when { context.time.active.contains("ofice") };`),
 			[]string{`no schedule "ofice"`, `did you mean "office"?`}},
 		"group sans provider": {text(`@id("a") permit (principal in Group::"eng", action, resource);`),
 			[]string{`group "eng"`, "PROVIDER/eng"}},
-		"user by e-mail": {text(`@id("a") ` + anywhere + ` when { principal == User::"ana@example.com" };`),
+		"user by e-mail": {text(`@id("a") ` + permitAll + ` when { principal == User::"ana@example.com" };`),
 			[]string{"emails"}},
 		"unknown service": {text(`@id("a") permit (principal == Service::"deplo", action, resource);`),
 			[]string{`no service "deplo"`, `did you mean "deploy"?`}},
-		"unknown group of services": {text(`@id("a") ` + anywhere + ` when { principal in Group::"service/build" };`),
+		"unknown group of services": {text(`@id("a") ` + permitAll + ` when { principal in Group::"service/build" };`),
 			[]string{`no service is in group "service/build"`, `did you mean "service/builds"?`}},
 		"a service as user": {text(`@id("a") permit (principal == User::"service/ci", action, resource);`),
 			[]string{`services: [ci]`, `Service::"ci"`}},
-		"constant condition": {text(`@id("a") ` + anywhere + ` when { 1 < 2 };`),
+		"constant condition": {text(`@id("a") ` + permitAll + ` when { 1 < 2 };`),
 			[]string{"does not depend on the request"}},
-		"like without star": {text(`@id("a") ` + anywhere +
+		"like without star": {text(`@id("a") ` + permitAll +
 			` when { principal has email && principal.email like "ana\*" };`), []string{"has no *"}},
-		"too long": {text(`@id("a") ` + anywhere + ";" + strings.Repeat(" ", 64<<10)),
+		"too long": {text(`@id("a") ` + permitAll + ";" + strings.Repeat(" ", 64<<10)),
 			[]string{"the limit is 65536"}},
-		"0.4 MB of parentheses": {text(`@id("a") ` + anywhere + " when { " + strings.Repeat("(", 400_000)),
+		"0.4 MB of parentheses": {text(`@id("a") ` + permitAll + " when { " + strings.Repeat("(", 400_000)),
 			[]string{"the limit is 65536"}},
-		"parentheses": {text(`@id("a") ` + anywhere + " when { " + strings.Repeat("(", 64) +
+		"parentheses": {text(`@id("a") ` + permitAll + " when { " + strings.Repeat("(", 64) +
 			"principal is User" + strings.Repeat(")", 64) + "};"), []string{"nested deeper than 64"}},
-		"ifs": {text(`@id("a") ` + anywhere + " when { " +
+		"ifs": {text(`@id("a") ` + permitAll + " when { " +
 			strings.Repeat("if principal is User then ", 65) + "true"), []string{"nested deeper than 64"}},
-		"nots": {text(`@id("a") ` + anywhere + " when { !!! ! ! principal is User };"),
+		"nots": {text(`@id("a") ` + permitAll + " when { !!! ! ! principal is User };"),
 			[]string{"in a row"}},
-		"too many terms": {text(`@id("a") ` + anywhere + " when { principal is User" +
+		"too many terms": {text(`@id("a") ` + permitAll + " when { principal is User" +
 			strings.Repeat("||principal is User", 3000) + "};"), []string{"terms"}},
-		"not valid UTF-8": {text("@id(\"a\xff\") " + anywhere + ";"), []string{"UTF-8"}},
+		"not valid UTF-8": {text("@id(\"a\xff\") " + permitAll + ";"), []string{"UTF-8"}},
 
 		"allow without who": {allow(policy.Item{Methods: []string{"read"}, Line: 9}),
 			[]string{"mesh.yaml:9: route wiki: allow[0]", "must say who"}},
@@ -164,52 +165,55 @@ func TestCompileRefuses(t *testing.T) {
 			t.Parallel()
 			src := wiki(t, `[{anyone: true}]`, `[]`, "")
 			tc.edit(&src)
+
 			_, err := policy.Compile(src)
 			if err == nil {
-				t.Fatal("compiles")
+				t.Fatal("Compile succeeded, want an error")
 			}
 			if !fault.Is(err, fault.Invalid) {
-				t.Errorf("kind %v", fault.KindOf(err))
+				t.Errorf("error kind = %v, want Invalid", fault.KindOf(err))
 			}
 			for _, want := range tc.want {
 				if !strings.Contains(err.Error(), want) {
-					t.Errorf("%q is not in: %v", want, err)
+					t.Errorf("want the error to contain %q, got: %v", want, err)
 				}
 			}
 		})
 	}
 }
 
-func TestCompileNamesAllProblemsAtOnceAndEachOnce(t *testing.T) {
+func TestCompileReportsEachProblemExactlyOnce(t *testing.T) {
 	t.Parallel()
 	src := wiki(t, `[{anyone: true, ips: [fr]}, {methods: [GTE], paths: ["/x*"]}]`, `[]`,
 		`@id("a") permit (principal, action in Action::"http", resource) when { context.session.keyringAg > duration("1h") };`)
 	_, err := policy.Compile(src)
 	if err == nil {
-		t.Fatal("compiles")
+		t.Fatal("Compile succeeded, want an error")
 	}
+
 	for _, want := range []string{`"fr" is not an address`, "must say who", `method "GTE"`, "globs, queries",
 		"`keyringAg`"} {
 		if n := strings.Count(err.Error(), want); n != 1 {
-			t.Errorf("%q is there %d times in:\n%v", want, n, err)
+			t.Errorf("%q appears %d times in the error, want once:\n%v", want, n, err)
 		}
 	}
 }
 
-func TestCapsReadCedar(t *testing.T) {
+func TestNestingLimitIgnoresStringsAndComments(t *testing.T) {
 	t.Parallel()
-	// Brackets and words in strings and comments do not count; 64 levels are legal.
+	// Brackets and keywords in strings and comments do not count towards the limit, and 64 levels are allowed.
 	cedar := `// ` + strings.Repeat("(", 100) + `
 @id("a") @note("` + strings.Repeat(`(\"if `, 100) + `")
 permit (principal, action, resource) when { ` + strings.Repeat("(", 63) + `principal is User` + strings.Repeat(")", 63) + ` };`
 	compile(t, wiki(t, `[]`, `[]`, cedar))
 }
 
-func TestDigestIsOfContent(t *testing.T) {
+func TestDigestDependsOnlyOnContent(t *testing.T) {
 	t.Parallel()
 	const cedar = `@id("a") permit (principal, action, resource == Route::"other");`
 	base := func() policy.Source { return wiki(t, `[{groups: [okta/eng]}]`, `[{paths: [/admin/]}]`, cedar) }
 	want := compile(t, base()).Digest()
+
 	for name, tc := range map[string]struct {
 		edit func(*policy.Source)
 		same bool
@@ -230,12 +234,12 @@ func TestDigestIsOfContent(t *testing.T) {
 		src := base()
 		tc.edit(&src)
 		if got := compile(t, src).Digest(); (got == want) != tc.same {
-			t.Errorf("%s: same digest is %v", name, got == want)
+			t.Errorf("after changing %s: digest unchanged = %v, want %v", name, got == want, tc.same)
 		}
 	}
 }
 
-func TestSchedules(t *testing.T) {
+func TestScheduleActiveTimes(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		schedule policy.Schedule
@@ -268,12 +272,13 @@ func TestSchedules(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		src := wiki(t, `[]`, `[]`, "")
 		tc.schedule.Name = "office"
 		src.Schedules = []policy.Schedule{tc.schedule}
 		src.Routes[0].Allow = items(t, `[{anyone: true, hours: office}]`)
 		if got := compile(t, src).Decide(anaReads(at(now))); got.Allow != tc.want {
-			t.Errorf("%s: got %+v", name, got)
+			t.Errorf("%s: Decide = %+v, want Allow = %v", name, got, tc.want)
 		}
 	}
 }
@@ -290,6 +295,7 @@ func FuzzCompileCedar(f *testing.F) {
 	} {
 		f.Add(seed)
 	}
+
 	base := wiki(f, `[{anyone: true}]`, `[]`, "")
 	f.Fuzz(func(t *testing.T, text string) {
 		src := base
@@ -297,15 +303,16 @@ func FuzzCompileCedar(f *testing.F) {
 		s, err := policy.Compile(src)
 		if err != nil {
 			if !fault.Is(err, fault.Invalid) {
-				t.Fatalf("kind %v: %v", fault.KindOf(err), err)
+				t.Fatalf("Compile: got an error of kind %v (%v), want Invalid", fault.KindOf(err), err)
 			}
 			return
 		}
+
 		for _, r := range []*policy.Request{anaReads(), anaReads(anonymous), anaReads(noMFA)} {
 			d := s.Decide(r)
 			if strings.HasPrefix(d.Reason, "refused") || d.Reason == "policy error" || d.Allow &&
 				len(d.Policies) == 0 {
-				t.Fatalf("%q: %+v", text, d)
+				t.Fatalf("policy %q: Decide = %+v, want no refusal, no policy error, and a policy for every allow", text, d)
 			}
 		}
 	})
@@ -316,7 +323,7 @@ func TestErrorsWithoutAFileStartWithTheResource(t *testing.T) {
 	for want, src := range map[string]policy.Source{
 		"route wiki: allow[0]: ": {Routes: []policy.Route{{Name: "wiki", Allow: []policy.Item{{}}}}},
 		"zone a: parent: ":       {Zones: []policy.Zone{{Name: "a", Parents: []string{"b"}}}},
-		"policy text, line 2: ":  {Policies: []policy.CedarPolicy{{Name: "text", Cedar: "\n" + anywhere + ";"}}},
+		"policy text, line 2: ":  {Policies: []policy.CedarPolicy{{Name: "text", Cedar: "\n" + permitAll + ";"}}},
 	} {
 		if _, err := policy.Compile(src); err == nil || !strings.HasPrefix(err.Error(), want) {
 			t.Errorf("got %v, want an error that starts with %q", err, want)

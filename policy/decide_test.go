@@ -18,7 +18,7 @@ import (
 // tuesday is 2026-11-24 09:00 in Paris.
 var tuesday = time.Date(2026, 11, 24, 8, 0, 0, 0, time.UTC)
 
-// items decodes a short form, as a route's allow or deny would be.
+// items decodes a list of short-form rules, as in a route's allow or deny field.
 func items(t testing.TB, text string) []policy.Item {
 	t.Helper()
 	out, err := parseItems(text)
@@ -37,7 +37,8 @@ func parseItems(text string) ([]policy.Item, error) {
 	return out, docs[0].Decode(&out)
 }
 
-// wiki is a source of one route, in a zone that lies in another, with a short form and a text.
+// wiki returns a policy source whose route "wiki" has the given allow and deny rules and lies in a nested
+// zone. If cedar is not empty, the source also has that Cedar policy.
 func wiki(t testing.TB, allow, deny, cedar string) policy.Source {
 	t.Helper()
 	src := policy.Source{
@@ -70,7 +71,7 @@ func compile(t testing.TB, src policy.Source) *policy.Set {
 	return s
 }
 
-// anaReads is a complete request, changed by edits.
+// anaReads returns a complete GET request by ana to the route wiki, with edits applied.
 func anaReads(edits ...func(*policy.Request)) *policy.Request {
 	r := &policy.Request{
 		Principal: identity.Identity{Subject: "okta/ana", Email: "Ana@Example.com", Groups: []string{"okta/eng",
@@ -97,7 +98,7 @@ func anonymous(r *policy.Request) {
 	r.Anonymous, r.Principal = true, identity.Identity{}
 }
 
-func TestShortForm(t *testing.T) {
+func TestShortFormRuleDecisions(t *testing.T) {
 	t.Parallel()
 	const everyone = `[{anyone: true}]`
 	for name, tc := range map[string]struct {
@@ -198,13 +199,15 @@ func TestShortForm(t *testing.T) {
 			if deny == "" {
 				deny = "[]"
 			}
+
 			r := anaReads()
 			if tc.edit != nil {
 				tc.edit(r)
 			}
+
 			got := compile(t, wiki(t, tc.allow, deny, "")).Decide(r)
 			if got.Allow != tc.want || len(got.Errors) > 0 || strings.HasPrefix(got.Reason, "refused") {
-				t.Errorf("got %+v, want allow %v", got, tc.want)
+				t.Errorf("Decide = %+v, want Allow = %v without errors or a refusal", got, tc.want)
 			}
 		})
 	}
@@ -214,7 +217,7 @@ func service(name string, groups ...string) edit {
 	return func(r *policy.Request) { r.Principal = identity.Service(name, groups) }
 }
 
-func TestReasons(t *testing.T) {
+func TestDecisionNamesPoliciesAndReason(t *testing.T) {
 	t.Parallel()
 	src := wiki(t, `[{groups: [okta/all]}, {groups: [okta/eng]}]`, `[{methods: write}]`, `
 @id("zone") permit (principal in Group::"okta/eng", action, resource in Zone::"all");
@@ -223,6 +226,7 @@ func TestReasons(t *testing.T) {
 @id("bad-permit") permit (principal, action in Action::"read", resource) when { resource.sensitivity * 9223372036854775807 > 0 };`)
 	src.Zones[0].Deny = items(t, `[{paths: [/secret/]}]`)
 	s := compile(t, src)
+
 	const overflow = `: integer overflow`
 	for name, tc := range map[string]struct {
 		edit edit
@@ -244,33 +248,35 @@ func TestReasons(t *testing.T) {
 			got := s.Decide(anaReads(tc.edit))
 			for _, e := range got.Errors {
 				if !strings.Contains(e, "overflow") {
-					t.Errorf("error %q, want %q", e, overflow)
+					t.Errorf("decision error = %q, want it to contain %q", e, overflow)
 				}
 			}
 			if name == "a forbid that errs" && len(got.Errors) != 1 {
-				t.Errorf("errors %q, want one", got.Errors)
+				t.Errorf("decision errors = %q, want one", got.Errors)
 			}
+
 			got.Errors = nil
 			if d := cmp.Diff(tc.want, got); d != "" {
-				t.Error(d)
+				t.Errorf("decision differs (-want +got):\n%s", d)
 			}
 		})
 	}
 }
 
-func TestAForbidThatErrsOverridesAPermit(t *testing.T) {
+func TestForbidWithEvaluationErrorOverridesPermit(t *testing.T) {
 	t.Parallel()
 	s := compile(t, wiki(t, `[{anyone: true}]`, `[]`,
 		`@id("overflow") forbid (principal, action, resource) when { resource.sensitivity * 9223372036854775807 > 0 };`))
 	got := s.Decide(anaReads())
 	if got.Allow || !cmp.Equal(got.Policies, []string{"overflow"}) || len(got.Errors) != 1 {
-		t.Errorf("got %+v", got)
+		t.Errorf("Decide = %+v, want a denial by the policy overflow with one error", got)
 	}
 }
 
 func TestIncompleteRequestsAreRefused(t *testing.T) {
 	t.Parallel()
 	s := compile(t, wiki(t, `[{anyone: true}]`, `[]`, ""))
+
 	for name, edit := range map[string]edit{
 		"unknown route":             func(r *policy.Request) { r.Route = "wikis" },
 		"no route":                  func(r *policy.Request) { r.Route = "" },
@@ -293,29 +299,31 @@ func TestIncompleteRequestsAreRefused(t *testing.T) {
 	} {
 		got := s.Decide(anaReads(edit))
 		if got.Allow || !strings.HasPrefix(got.Reason, "refused: ") {
-			t.Errorf("%s: got %+v", name, got)
+			t.Errorf("%s: Decide = %+v, want a refusal", name, got)
 		}
 	}
+
 	if got := (*policy.Set)(nil).Decide(anaReads()); got.Allow {
-		t.Errorf("no set: got %+v", got)
+		t.Errorf("Decide on a nil Set = %+v, want a denial", got)
 	}
 	if got := s.Decide(nil); got.Allow {
-		t.Errorf("no request: got %+v", got)
+		t.Errorf("Decide of a nil request = %+v, want a denial", got)
 	}
 	if got := s.Decide(anaReads()); !got.Allow {
-		t.Errorf("a complete request: got %+v", got)
+		t.Errorf("Decide of a complete request = %+v, want it allowed", got)
 	}
 }
 
 func TestDecideIsSafeForConcurrentUse(t *testing.T) {
 	t.Parallel()
 	s := compile(t, wiki(t, `[{groups: [okta/eng], hours: office}]`, `[{ips: [192.168.0.0/16]}]`, ""))
+
 	var wg sync.WaitGroup
 	for range 8 {
 		wg.Go(func() {
 			for range 200 {
 				if d := s.Decide(anaReads()); !d.Allow {
-					t.Errorf("got %+v", d)
+					t.Errorf("Decide = %+v, want it allowed", d)
 					return
 				}
 			}
@@ -327,7 +335,7 @@ func TestDecideIsSafeForConcurrentUse(t *testing.T) {
 // Both rules are decided without Cedar, which allocates.
 func TestAuthenticatedRuleCostsNoMoreThanGroupRule(t *testing.T) {
 	if tier.Race {
-		t.Skip("the race detector empties pools at random")
+		t.Skip("the race detector empties sync.Pools at random, which changes the allocation count")
 	}
 	allocations := func(allow string) float64 {
 		s, r := compile(t, wiki(t, allow, `[]`, "")), anaReads()

@@ -17,13 +17,13 @@ func device(authority string) edit {
 	return func(r *policy.Request) { r.Principal.Device = &identity.Device{Authority: authority} }
 }
 
-func TestRulesDemandAClassAndADevice(t *testing.T) {
+func TestRulesRequireACRAndDevice(t *testing.T) {
 	t.Parallel()
 	const both = `[{groups: [okta/eng], acr: [phr, phrh], devices: laptops}]`
 	for name, tc := range map[string]struct {
 		allow string
 		edits []edit
-		want  string // what the nearest rule lacks; empty: allowed
+		want  string // the conditions that the nearest rule still needs; empty if allowed
 	}{
 		"both":           {both, []edit{acr("low", "phrh"), device("laptops")}, ""},
 		"another class":  {both, []edit{acr("PHR"), device("laptops")}, "with a sign-in of the class phr or phrh"},
@@ -38,29 +38,30 @@ func TestRulesDemandAClassAndADevice(t *testing.T) {
 			set, r := compile(t, wiki(t, tc.allow, `[]`, "")), anaReads(tc.edits...)
 			d := set.Decide(r)
 			if _, missing := set.Nearest(r); d.Allow != (tc.want == "") || missing != tc.want {
-				t.Errorf("%s; it lacks %q, want %q", d.Reason, missing, tc.want)
+				t.Errorf("decision %q: missing conditions = %q, want %q", d.Reason, missing, tc.want)
 			}
 		})
 	}
 }
 
-func TestExplainNamesTheTopicsClassAndDevice(t *testing.T) {
+func TestExplainReportsACRAndDeviceConditions(t *testing.T) {
 	t.Parallel()
 	set := compile(t, wiki(t, `[{groups: [okta/eng], acr: phr, devices: laptops}]`, `[]`, ""))
 	got, err := set.Explain(anaReads(acr("phr")))
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	want := []policy.Condition{
 		{Text: "with a sign-in of the class phr", About: []policy.Topic{policy.AboutACR}, Met: true},
 		{Text: "on a device of laptops", About: []policy.Topic{policy.AboutDevice}},
 	}
 	if diff := cmp.Diff(want, got.Checks[0].Conditions[1:]); diff != "" {
-		t.Error(diff)
+		t.Errorf("conditions differ (-want +got):\n%s", diff)
 	}
 }
 
-func TestCasesHaveEachClassAndDevice(t *testing.T) {
+func TestCasesCoverEveryACRAndDevice(t *testing.T) {
 	t.Parallel()
 	set := compile(t, wiki(t, `[{anyone: true, acr: [phr, mid], devices: laptops}]`, `[]`, ""))
 	for name, tc := range map[string]struct {
@@ -79,17 +80,18 @@ func TestCasesHaveEachClassAndDevice(t *testing.T) {
 		}
 		slices.Sort(got)
 		if text := strings.Join(slices.Compact(got), " "); text != tc.want {
-			t.Errorf("%s: %s, want %s", name, text, tc.want)
+			t.Errorf("%s: ACR and device of the cases = %s, want %s", name, text, tc.want)
 		}
 	}
 }
 
-func TestPolicyTestsWithAClassAndADevice(t *testing.T) {
+func TestPolicyTestsSupportACRAndDevice(t *testing.T) {
 	t.Parallel()
 	set := compile(t, wiki(t, `[{groups: [okta/eng], acr: phr, devices: laptops}]`, `[]`, ""))
 	allowed := func(fields string) string {
 		return "tests: [{name: a, expect: allow, request: {GET: 'https://wiki/', " + fields + "}}]"
 	}
+
 	for text, want := range map[string]string{
 		allowed("user: ana, acr: phr, devices: laptops"):       "",
 		allowed("user: ana, acr: phr, devices: laptops/C02XK"): "",
@@ -104,23 +106,24 @@ func TestPolicyTestsWithAClassAndADevice(t *testing.T) {
 	} {
 		got := set.RunTests(parseTests(t, "users: {ana: {groups: [okta/eng]}}\n"+text))[0]
 		if got.Pass != (want == "") || !strings.Contains(got.Problem, want) {
-			t.Errorf("%s: %q, want %q", text, got.Problem, want)
+			t.Errorf("%s: problem = %q, want %q", text, got.Problem, want)
 		}
 	}
 }
 
-func TestDemands(t *testing.T) {
+func TestDemandsListsRouteAuthenticationRequirements(t *testing.T) {
 	t.Parallel()
 	const text = `@id("a") forbid (principal, action, resource == Route::"wiki") ` +
 		`unless { context.session.acr.containsAny(["gold", "phr"]) };`
 	set := compile(t, wiki(t, `[{groups: [okta/eng], acr: [phr, mid], mfa: 1h}, {anyone: true, devices: phones}]`,
 		`[]`, text))
+
 	for route, want := range map[string]policy.Demands{
 		"wiki":  {Authentication: true, ACR: []string{"gold", "phr", "mid"}, Device: true},
 		"other": {}, "unknown": {},
 	} {
 		if diff := cmp.Diff(want, set.Demands(route)); diff != "" {
-			t.Errorf("%s: %s", route, diff)
+			t.Errorf("Demands(%s) differs (-want +got):\n%s", route, diff)
 		}
 	}
 }

@@ -16,13 +16,15 @@ func TestExplainNamesTheClauseThatFailed(t *testing.T) {
 		wiki(t,
 			`[{groups: [okta/ops], methods: write, paths: [/b/]}, {groups: [okta/eng], methods: read, paths: [/api/], mfa: 10m}]`, `[{domains: [evil.com]}]`,
 			`@id("overflow") permit (principal, action, resource) unless { resource.sensitivity * 9223372036854775807 > 0 };`))
+
 	got, err := s.Explain(anaReads())
 	if err != nil {
 		t.Fatal(err)
 	}
 	if got.Decision.Reason != "default deny" {
-		t.Errorf("decision %+v", got.Decision)
+		t.Errorf("decision = %+v, want the default deny", got.Decision)
 	}
+
 	failed := map[string][]string{}
 	var order []string
 	for _, c := range got.Checks {
@@ -30,19 +32,20 @@ func TestExplainNamesTheClauseThatFailed(t *testing.T) {
 		failed[c.Policy.ID] = c.Failed
 	}
 	if d := cmp.Diff([]string{"wiki#1", "overflow", "wiki#0", "wiki!0"}, order); d != "" {
-		t.Error(d)
+		t.Errorf("order of the checks differs (-want +got):\n%s", d)
 	}
+
 	want := map[string][]string{
 		"wiki#0": {"in group okta/ops", "with method POST or PUT or PATCH or DELETE or other"},
 		"wiki#1": {"with a second factor in the last 10m0s"},
 		"wiki!0": {"with an e-mail address at evil.com"},
 	}
 	if len(failed["overflow"]) != 1 {
-		t.Errorf("overflow: %q", failed["overflow"])
+		t.Errorf("failed conditions of the policy overflow = %q, want one", failed["overflow"])
 	}
 	delete(failed, "overflow")
 	if d := cmp.Diff(want, failed); d != "" {
-		t.Error(d)
+		t.Errorf("failed conditions differ (-want +got):\n%s", d)
 	}
 }
 
@@ -55,6 +58,7 @@ func TestExplainAgreesWithDecide(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		var applied []string
 		for _, c := range got.Checks {
 			if c.Applies && c.Policy.Forbid != got.Decision.Allow {
@@ -62,17 +66,18 @@ func TestExplainAgreesWithDecide(t *testing.T) {
 			}
 		}
 		if d := cmp.Diff(got.Decision.Policies, applied); d != "" {
-			t.Errorf("%s %s: %s", req.Method, req.Path, d)
+			t.Errorf("%s %s: deciding policies differ (-Decide +Explain):\n%s", req.Method, req.Path, d)
 		}
 	}
 }
 
-func TestNearestIsTheAllowThatLacksTheLeast(t *testing.T) {
+func TestNearestFindsClosestAllowRule(t *testing.T) {
 	t.Parallel()
 	many := make([]string, 40)
 	for i := range many {
 		many[i] = fmt.Sprintf("{groups: [okta/team%d]}", i)
 	}
+
 	for name, tc := range map[string]struct {
 		allow, cedar string
 		edit         edit
@@ -114,11 +119,12 @@ func TestNearestIsTheAllowThatLacksTheLeast(t *testing.T) {
 					tc.edit(r)
 				}
 			})
+
 			if d := s.Decide(r); d.Allow {
-				t.Fatalf("allowed: %+v", d)
+				t.Fatalf("Decide = %+v, want a denial", d)
 			}
 			if id, missing := s.Nearest(r); id != tc.id || missing != tc.missing {
-				t.Errorf("%s would %q, want %s, %q", id, missing, tc.id, tc.missing)
+				t.Errorf("Nearest = %s, missing %q; want %s, missing %q", id, missing, tc.id, tc.missing)
 			}
 		})
 	}

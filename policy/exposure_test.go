@@ -10,7 +10,8 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// randomCondition joins conditions on the caller, the route and the request.
+// randomCondition returns a random Cedar expression that combines conditions on the caller, the route and
+// the request.
 func randomCondition(r *rand.Rand, depth int) string {
 	leaves := []string{`principal is User`, `principal is Anonymous`, `principal in Group::"a/b"`,
 		`principal has email`, `context.session has mfaAge`, `resource.hasTag("t")`, `resource.sensitivity == 0`,
@@ -18,6 +19,7 @@ func randomCondition(r *rand.Rand, depth int) string {
 	if depth == 0 {
 		return leaves[r.IntN(len(leaves))]
 	}
+
 	next := func() string { return "(" + randomCondition(r, r.IntN(depth)) + ")" }
 	switch r.IntN(4) {
 	case 0:
@@ -30,13 +32,14 @@ func randomCondition(r *rand.Rand, depth int) string {
 	return "if " + next() + " then " + next() + " else " + next()
 }
 
-func TestExposureMissesNoRequestThatAChangeAllowsWithoutASignIn(t *testing.T) {
+func TestExposureReportsEveryNewAnonymousAccess(t *testing.T) {
 	t.Parallel()
 	r := rand.New(rand.NewPCG(1, 2))
 	rule := func(id, effect string) policy.CedarPolicy {
 		return policy.CedarPolicy{Name: id, Cedar: fmt.Sprintf("@id(%q) %s (principal, action, resource) %s { %s };", id,
 			effect, []string{"when", "unless"}[r.IntN(2)], randomCondition(r, 2))}
 	}
+
 	rules := []policy.CedarPolicy{rule("p", "permit"), rule("f", "forbid")}
 	var before *policy.Set
 	gains := 0
@@ -47,6 +50,7 @@ func TestExposureMissesNoRequestThatAChangeAllowsWithoutASignIn(t *testing.T) {
 		if err != nil {
 			continue // the validator refuses some conditions that can never hold
 		}
+
 		permits, forbids := after.Exposure("app").Beyond(before.Exposure("app"))
 		for _, method := range []string{"GET", "POST"} {
 			for _, path := range []string{"/", "/a", "/b"} {
@@ -57,13 +61,14 @@ func TestExposureMissesNoRequestThatAChangeAllowsWithoutASignIn(t *testing.T) {
 				}
 				gains++
 				if len(permits)+len(forbids) == 0 {
-					t.Fatalf("%s %s is now allowed in silence by\n%v", method, path, rules)
+					t.Fatalf("%s %s is newly allowed, but Exposure reports no change; policies:\n%v", method, path, rules)
 				}
 			}
 		}
 		before = after
 	}
+
 	if gains < 50 {
-		t.Errorf("only %d requests were newly allowed", gains)
+		t.Errorf("only %d requests were newly allowed, want at least 50 for a meaningful test", gains)
 	}
 }

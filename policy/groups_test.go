@@ -17,30 +17,33 @@ func inGroups(names ...string) edit {
 	}
 }
 
-// agree fails unless Decide, Explain and Access give this answer.
-func agree(t *testing.T, s *policy.Set, r *policy.Request, want bool) {
+// wantConsistentDecision checks that Decide, Explain and Access all agree with want.
+func wantConsistentDecision(t *testing.T, s *policy.Set, r *policy.Request, want bool) {
 	t.Helper()
 	got, err := s.Explain(r)
 	if err != nil || got.Decision.Allow != want {
-		t.Fatalf("%+v, %v: want allow %t", got.Decision, err, want)
+		t.Fatalf("Explain decided %+v, error %v; want Allow = %t", got.Decision, err, want)
 	}
+
 	applies := func(forbid bool) bool {
 		return slices.ContainsFunc(got.Checks,
 			func(c policy.Check) bool { return c.Applies && c.Policy.Forbid == forbid })
 	}
 	if explained := applies(false) && !applies(true); explained != want {
-		t.Errorf("the explanation says otherwise: %+v", got.Checks)
+		t.Errorf("the checks from Explain = %+v, want them to imply Allow = %t", got.Checks, want)
 	}
+
 	if access := s.Access(r, anyRequest); access.Always() != want || !want && len(access.Allow) > 0 {
-		t.Errorf("access: %+v", access)
+		t.Errorf("Access = %+v, want it to agree with Allow = %t", access, want)
 	}
 }
 
-func TestThePartsOfAGroupCountForADeny(t *testing.T) {
+func TestDenyMatchesGroupInsideListLikeName(t *testing.T) {
 	t.Parallel()
 	const tenant = "3f2504e0-4f89-11d3-9a0c-0305e82c3301/"
 	s := compile(t, wiki(t, `[{authenticated: true}]`, `[{groups: [okta/contractors, "okta/cn=temps,ou=groups", `+
 		`"okta/[EXT] Sales", okta/`+tenant+`guests]}]`, ""))
+
 	for group, want := range map[string]bool{
 		"eng":                                  true,
 		"eng,ops":                              true,
@@ -75,25 +78,26 @@ func TestThePartsOfAGroupCountForADeny(t *testing.T) {
 		t.Run(group, func(t *testing.T) {
 			t.Parallel()
 			r := anaReads(inGroups(group))
-			agree(t, s, r, want)
+			wantConsistentDecision(t, s, r, want)
+
 			if s.Names("okta/"+group) == want {
-				t.Errorf("a session keeps the group: %t", want)
+				t.Errorf("Names(group) = %t, want the opposite: a session must keep exactly the groups that are denied", want)
 			}
 			if same := s.SameAccess(r.Route, &r.Principal) ==
 				s.SameAccess(r.Route, &anaReads(inGroups()).Principal); same != want {
-				t.Errorf("same access as without groups: %t", same)
+				t.Errorf("same access as a user without groups = %t, want %t", same, want)
 			}
 			if told := s.Matched(r.Route, r.Principal.Groups); told != nil {
-				t.Errorf("the application learns %q", told)
+				t.Errorf("Matched = %q, want no group passed to the application", told)
 			}
 			if d := s.Decide(r); !want && !strings.Contains(d.Reason, "may be a list with okta/") {
-				t.Errorf("reason: %s", d.Reason)
+				t.Errorf("denial reason = %q, want it to say that the group may be a list", d.Reason)
 			}
 		})
 	}
 }
 
-func TestThePartsOfAGroupNeverAllow(t *testing.T) {
+func TestAllowNeverMatchesGroupInsideListLikeName(t *testing.T) {
 	t.Parallel()
 	const everyone, rule = `[{authenticated: true}]`, `@id("x") %s (principal, action, resource) `
 	cedar := func(effect, clause string) string { return strings.Replace(rule, "%s", effect, 1) + clause + ";" }
@@ -112,41 +116,43 @@ func TestThePartsOfAGroupNeverAllow(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			agree(t, compile(t, wiki(t, test.allow, test.deny, test.cedar)), anaReads(inGroups("eng,ops")), test.want)
+			wantConsistentDecision(t, compile(t, wiki(t, test.allow, test.deny, test.cedar)), anaReads(inGroups("eng,ops")), test.want)
 		})
 	}
 }
 
-func TestGroupsOfSomeProvidersMatchInAnyLetterCase(t *testing.T) {
+func TestGroupsOfAnyCaseProviderMatchCaseInsensitively(t *testing.T) {
 	t.Parallel()
 	src := wiki(t, `[{groups: [okta/acme-corp, okta/OTHER]}]`, `[{groups: [okta/ACME-corp/Temps]}]`, "")
 	exact := compile(t, src)
 	src.AnyCase = []string{"okta"}
 	s := compile(t, src)
+
 	member := anaReads(inGroups("Acme-Corp"))
-	agree(t, exact, member, false)
-	agree(t, s, member, true)
-	agree(t, s, anaReads(inGroups("other")), true)
-	agree(t, s, anaReads(inGroups("Acme-Corp", "Acme-Corp/temps")), false)
+	wantConsistentDecision(t, exact, member, false)
+	wantConsistentDecision(t, s, member, true)
+	wantConsistentDecision(t, s, anaReads(inGroups("other")), true)
+	wantConsistentDecision(t, s, anaReads(inGroups("Acme-Corp", "Acme-Corp/temps")), false)
+
 	if told := s.Matched(member.Route, member.Principal.Groups); !slices.Equal(told, []string{"okta/Acme-Corp"}) {
-		t.Errorf("the application learns %q, want the provider's spelling", told)
+		t.Errorf("Matched = %q, want the provider's spelling okta/Acme-Corp", told)
 	}
 	if !s.Names("okta/Acme-Corp") || exact.Names("okta/Acme-Corp") || s.Digest() == exact.Digest() {
-		t.Error("the two sets take the group alike")
+		t.Error("want only the case-insensitive set to name okta/Acme-Corp, and the two digests to differ")
 	}
 	if groups := member.Principal.Groups; !s.InGroup(groups, "okta/ACME-CORP") || exact.InGroup(groups, "okta/ACME-CORP") {
-		t.Error("InGroup does not go by the provider")
+		t.Error("InGroup with another letter case must match only in the case-insensitive set")
 	}
 }
 
-// FuzzListsOfGroups checks that no neighbours in a list hide a group from a deny.
+// FuzzListsOfGroups checks that no neighbouring entries in a list can hide a group from a deny rule.
 func FuzzListsOfGroups(f *testing.F) {
 	s := compile(f, wiki(f, `[{authenticated: true}]`, `[{groups: [okta/contractors]}]`, ""))
 	f.Add("eng", "ops")
 	f.Add(`["\u00a0`, "/ ")
 	f.Fuzz(func(t *testing.T, before, after string) {
 		if group := before + ",contractors;" + after; s.Decide(anaReads(inGroups(group))).Allow {
-			t.Errorf("%q passes", group)
+			t.Errorf("the group %q is allowed, want it denied as a list that contains contractors", group)
 		}
 	})
 }

@@ -13,7 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// fullItem uses every key that can stand beside others.
+// fullItem uses every key that can be combined with others.
 const fullItem = `{groups: [okta/eng, okta/ops], methods: read, paths: [/api/, =/healthz], ips: [10.0.0.0/8, "2001:db8::/32"],
  mfa: 1h, hours: office, until: 2026-12-31T00:00Z}`
 
@@ -27,19 +27,19 @@ func TestItemDecodes(t *testing.T) {
 	}
 	got := items(t, "- "+fullItem)[0]
 	if d := cmp.Diff(want, got, cmpopts.IgnoreFields(policy.Item{}, "Line")); d != "" {
-		t.Error(d)
+		t.Errorf("decoded item differs (-want +got):\n%s", d)
 	}
 }
 
-func TestItemsLineIsTheDocuments(t *testing.T) {
+func TestItemRecordsItsSourceLine(t *testing.T) {
 	t.Parallel()
 	got := items(t, "- groups: [okta/eng]\n  methods: read\n- {anyone: true}\n-\n  paths: [/admin/]\n")
 	if lines := []int{got[0].Line, got[1].Line, got[2].Line}; !cmp.Equal(lines, []int{1, 3, 5}) {
-		t.Errorf("lines %v", lines)
+		t.Errorf("item lines = %v, want [1 3 5]", lines)
 	}
 }
 
-func TestItemSurvivesItsEncodings(t *testing.T) {
+func TestItemRoundTripsThroughJSONAndYAML(t *testing.T) {
 	t.Parallel()
 	for _, text := range []string{fullItem, `{anyone: true}`, `{authenticated: true, methods: [GET, POST]}`,
 		`{users: ["okta/<a>&\"b\"\\"], until: 2026-12-31T12:34:56+02:00}`, `{services: [ci]}`,
@@ -50,16 +50,18 @@ func TestItemSurvivesItsEncodings(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		var got policy.Item
 		if err := json.Unmarshal(asJSON, &got); err != nil {
-			t.Errorf("%s: %v", asJSON, err)
+			t.Errorf("Unmarshal(%s): %v", asJSON, err)
 		}
 		if d := cmp.Diff(want, got); d != "" {
-			t.Errorf("JSON: %s", d)
+			t.Errorf("the item changed in the JSON round trip (-want +got):\n%s", d)
 		}
+
 		asYAML := items(t, "["+string(asJSON)+"]")[0]
 		if d := cmp.Diff(want, asYAML, cmpopts.IgnoreFields(policy.Item{}, "Line")); d != "" {
-			t.Errorf("JSON read as YAML: %s\n%s", asJSON, d)
+			t.Errorf("the item changed when its JSON %s was read as YAML (-want +got):\n%s", asJSON, d)
 		}
 	}
 }
@@ -90,7 +92,7 @@ func TestItemDecodesStrictly(t *testing.T) {
 		"all at once":              {"- {groups: [], pathes: [/x/]}", "specify at least one value\nitems:1:16: "},
 	} {
 		if _, err := parseItems(tc.text); !fault.Is(err, fault.Invalid) || !strings.Contains(err.Error(), tc.want) {
-			t.Errorf("%s: %v, want %q", name, err, tc.want)
+			t.Errorf("%s: got error %v, want an Invalid error with %q", name, err, tc.want)
 		}
 	}
 }
@@ -102,34 +104,39 @@ func FuzzItem(f *testing.F) {
 	} {
 		f.Add(seed)
 	}
+
 	f.Fuzz(func(t *testing.T, text string) {
 		if read, err := parseItems("- " + text); len(text) < 4096 && err == nil {
 			for _, it := range read {
-				survives(t, it)
+				checkItemRoundTrip(t, it)
 			}
 		}
+
 		var fromJSON policy.Item
 		if json.Unmarshal([]byte(text), &fromJSON) == nil {
-			survives(t, fromJSON)
+			checkItemRoundTrip(t, fromJSON)
 		}
 	})
 }
 
-// survives checks that a decoded item encodes to itself, and that compiling it does not panic.
-func survives(t *testing.T, it policy.Item) {
+// checkItemRoundTrip checks that a decoded item survives a JSON round trip, and that compiling it does not
+// panic.
+func checkItemRoundTrip(t *testing.T, it policy.Item) {
 	t.Helper()
 	it.Line = 0
 	b, err := json.Marshal(it)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	var again policy.Item
 	if err := json.Unmarshal(b, &again); err != nil {
-		t.Fatalf("%s: %v", b, err)
+		t.Fatalf("Unmarshal(%s): %v", b, err)
 	}
 	if d := cmp.Diff(it, again, cmpopts.EquateEmpty()); d != "" { // Compile refuses empty lists
-		t.Fatal(d)
+		t.Fatalf("the item changed in the JSON round trip (-before +after):\n%s", d)
 	}
+
 	s, err := policy.Compile(policy.Source{Routes: []policy.Route{{Name: "wiki", Allow: []policy.Item{it}},
 		{Name: "other", Deny: []policy.Item{it}}}})
 	if err == nil {

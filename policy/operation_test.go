@@ -17,6 +17,7 @@ func TestCedarReadsToolAndAccount(t *testing.T) {
 	set := compile(t, wiki(t, `[{anyone: true}]`, "", `
 		@id("tool") forbid(principal, action, resource) when { context has tool && context.tool like "drop*" };
 		@id("account") forbid(principal, action, resource) when { context has account && context.account == "root" };`))
+
 	for want, requests := range map[string][]*policy.Request{
 		"allowed by wiki#0":    {anaReads(), anaReads(tool("root")), anaReads(account("drop"))},
 		"forbidden by tool":    {anaReads(tool("drop_table"))},
@@ -24,14 +25,14 @@ func TestCedarReadsToolAndAccount(t *testing.T) {
 	} {
 		for _, r := range requests {
 			if got := set.Decide(r).Reason; got != want {
-				t.Errorf("%+v: %s, want %s", r.Operation, got, want)
+				t.Errorf("operation %+v: reason = %q, want %q", r.Operation, got, want)
 			}
 		}
 	}
 }
 
-// gateway is wiki with a protocol that has tools and accounts. The route other is in the same zone, and has
-// neither.
+// gateway is like wiki, but the route wiki has a protocol with tools and accounts. The route other is in
+// the same zone, and has neither.
 func gateway(t *testing.T, allow, deny, cedar string) policy.Source {
 	t.Helper()
 	src := wiki(t, allow, deny, cedar)
@@ -41,22 +42,27 @@ func gateway(t *testing.T, allow, deny, cedar string) policy.Source {
 
 func atOther(r *policy.Request) { r.Route = "other" }
 
-func TestToolsAndAccountsInRules(t *testing.T) {
+func TestRulesMatchToolsAndAccounts(t *testing.T) {
 	t.Parallel()
 	for key, with := range map[string]func(string) edit{"tools": tool, "accounts": account} {
 		list := key + `: [search, "get_*", 'a\*']`
 		allow := compile(t, gateway(t, "[{anyone: true, "+list+"}]", "", ""))
 		deny := compile(t, gateway(t, "[{anyone: true}]", "[{"+list+"}]", ""))
+
 		for name, listed := range map[string]bool{"search": true, "get_": true, "get_x": true, `a\b`: true,
 			"search2": false, "Search": false, "get": false, "forget_x": false, "*": false, "resources/read": false} {
 			r := anaReads(with(name))
 			if a, d := allow.Decide(r), deny.Decide(r); a.Allow != listed || d.Allow == listed {
-				t.Errorf("%s %q: in an allow: %s; in a deny: %s", key, name, a.Reason, d.Reason)
+				t.Errorf("%s %q: the allow rule gives %q and the deny rule %q; want both to treat it as listed: %v",
+					key, name, a.Reason, d.Reason, listed)
 			}
 		}
+
 		if a, d := allow.Decide(anaReads()), deny.Decide(anaReads()); !a.Allow || !d.Allow {
-			t.Errorf("without %s: in an allow: %s; in a deny: %s", key, a.Reason, d.Reason)
+			t.Errorf("request without %s: the allow rule gives %q and the deny rule %q; want it allowed by both",
+				key, a.Reason, d.Reason)
 		}
+
 		all := compile(t, gateway(t, "[{anyone: true}]", "[{"+key+": '*'}]", ""))
 		if all.Decide(anaReads(with("x"))).Allow || !all.Decide(anaReads()).Allow {
 			t.Errorf("a deny of all %s must refuse exactly the requests that have one", key)
@@ -64,7 +70,7 @@ func TestToolsAndAccountsInRules(t *testing.T) {
 	}
 }
 
-// In a deny, each of these would keep nobody out.
+// In a deny rule, each of these names would match no tool, and so block nobody.
 func TestMisspeltToolsAreRefused(t *testing.T) {
 	t.Parallel()
 	for _, name := range []string{"*_all", "a*b", "a**", "get_?", "a,b", "a b", "a ", "a\u00a0", "\u200ba", "",
@@ -72,16 +78,17 @@ func TestMisspeltToolsAreRefused(t *testing.T) {
 		src := gateway(t, "", "", "")
 		src.Routes[0].Deny = []policy.Item{{Tools: []string{name}}}
 		if _, err := policy.Compile(src); err == nil || !strings.Contains(err.Error(), "deny[0]") {
-			t.Errorf("%q: %v", name, err)
+			t.Errorf("tool %q: got error %v, want one about deny[0]", name, err)
 		}
 	}
 }
 
-func TestAPermitWithToolsOpensNoOtherRoute(t *testing.T) {
+func TestPermitWithToolsDoesNotApplyToRoutesWithoutTools(t *testing.T) {
 	t.Parallel()
 	const only = ` unless { context has tool && context.tool != "search" };`
 	own, zone := gateway(t, "[{anyone: true, tools: [search]}]", "", ""), gateway(t, "", "", "")
 	zone.Zones[0].Allow = items(t, "[{anyone: true, accounts: [deploy]}]")
+
 	for name, src := range map[string]policy.Source{
 		"its own rule": own, "a rule of a zone": zone,
 		"Cedar for a zone": gateway(t, "", "", `@id("p") permit(principal, action, resource in Zone::"all")`+only),
@@ -91,22 +98,27 @@ func TestAPermitWithToolsOpensNoOtherRoute(t *testing.T) {
 	} {
 		set := compile(t, src)
 		if d := set.Decide(anaReads()); !d.Allow {
-			t.Errorf("%s: the route with tools: %s", name, d.Reason)
+			t.Errorf("%s: the route with tools is denied (%s), want it allowed", name, d.Reason)
 		}
+
 		id, _ := set.Nearest(anaReads(atOther))
 		if d := set.Decide(anaReads(atOther)); d.Allow || id != "" || len(set.Terms("other")) > 0 {
-			t.Errorf("%s: the other route: %s, nearest %q, terms %v", name, d.Reason, id, set.Terms("other"))
+			t.Errorf("%s: route without tools: decision %q, nearest rule %q, terms %v; want a denial with no rule or term",
+				name, d.Reason, id, set.Terms("other"))
 		}
+
 		src.Routes[0].Operations = policy.Operations{}
 		lost, err := set.Recompile(src)
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		if lost.Decide(anaReads()).Allow || lost.Decide(anaReads(tool("search"))).Allow || lost.Digest() == set.Digest() {
-			t.Errorf("%s: the route has lost its tools, and is open or has the same digest", name)
+			t.Errorf("%s: after the route lost its tools, it is still open or has the same digest; want a denial and a new digest",
+				name)
 		}
 		if !set.Decide(anaReads()).Allow {
-			t.Errorf("%s: Recompile has changed the earlier set", name)
+			t.Errorf("%s: Recompile changed the earlier set, want it unchanged", name)
 		}
 	}
 }
@@ -118,39 +130,42 @@ func TestOtherPoliciesApplyBesideAPermitWithTools(t *testing.T) {
 		@id("whole") permit(principal, action, resource) when { {c: context}.c.http.method == "GET" };
 		@id("admin") forbid(principal, action, resource) when { context.http.path == "/admin" || context has tool };`))
 	if d := set.Decide(anaReads(atOther)); !d.Allow || !slices.Equal(d.Policies, []string{"whole"}) {
-		t.Errorf("%+v", d)
+		t.Errorf("Decide on the route without tools = %+v, want it allowed by the policy whole", d)
 	}
 	if d := set.Decide(anaReads(atOther, path("/admin"))); d.Allow {
-		t.Errorf("%+v", d)
+		t.Errorf("Decide of /admin = %+v, want a denial", d)
 	}
 }
 
-func TestToolsInWords(t *testing.T) {
+func TestNearestAndAccessDescribeToolsAndAccounts(t *testing.T) {
 	t.Parallel()
 	src := gateway(t, "[{groups: [okta/eng], tools: [get_*, search]}, {groups: [okta/sre], tools: [restart]}]",
 		"[{accounts: [root]}]", `@id("f") forbid(principal, action, resource) when { context has tool && context.tool == "x" };`)
 	src.Routes[1].Allow = items(t, "[{anyone: true}]")
 	set := compile(t, src)
+
 	for name, want := range map[string]string{"drop": "wiki#0 with tool search or get_*", "restart": "wiki#1 in group okta/sre"} {
 		if id, missing := set.Nearest(anaReads(tool(name))); id+" "+missing != want {
-			t.Errorf("nearest for %s: %s %s, want %s", name, id, missing, want)
+			t.Errorf("Nearest for the tool %s = %s %s, want %s", name, id, missing, want)
 		}
 	}
+
 	reaches := func(*policy.Request) bool { return true }
 	got := set.Access(anaReads(), reaches)
 	if text := fmt.Sprint(got); got.Always() || !strings.Contains(text, "[with tool search or get_*]") ||
 		!strings.Contains(text, "[with account root]") {
-		t.Errorf("access: %s", text)
+		t.Errorf("Access = %s, want conditions on the tools and on the account root", text)
 	}
 	if got := set.Access(anaReads(atOther), reaches); !got.Always() {
-		t.Errorf("a forbid of a tool limits a route that has none: %v", got)
+		t.Errorf("Access on a route without tools = %v, want it unrestricted by the forbid of a tool", got)
 	}
 }
 
-func TestPolicyTestsNameTools(t *testing.T) {
+func TestPolicyTestsSupportToolsAndAccounts(t *testing.T) {
 	t.Parallel()
 	src := gateway(t, "[{anyone: true, tools: [search], accounts: [deploy]}]", "", "")
 	src.Routes[1].Allow = items(t, "[{anyone: true}]")
+
 	var got []string
 	for _, r := range compile(t, src).RunTests(parseTests(t, `
 tests:
@@ -168,10 +183,11 @@ never:
 			got = append(got, r.Name+": "+r.Problem)
 		}
 	}
+
 	if want := []string{"d: route other has no tools",
 		`never[2]: allowed for nobody at route wiki (POST /): allowed by wiki#0; the tool is "search"; ` +
 			`the account is "deploy"`,
 		"never[3]: its routes have no tools, or no accounts"}; !slices.Equal(got, want) {
-		t.Errorf("%q, want %q", got, want)
+		t.Errorf("failed policy tests = %q, want %q", got, want)
 	}
 }

@@ -9,13 +9,13 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-func TestRecompileGivesWhatCompileGives(t *testing.T) {
+func TestRecompileMatchesCompile(t *testing.T) {
 	t.Parallel()
 	source := func() policy.Source {
 		return wiki(t, `[{groups: [okta/eng], hours: office}, {services: [deploy]}, {groups: [service/builds]},
 			{emails: [eve@example.com]}]`, `[{paths: [/admin/], groups: [okta/all]}]`, "")
 	}
-	// describe is what a caller can see of a result.
+	// describe formats everything that a caller can observe of a result.
 	describe := func(s *policy.Set, err error) string {
 		if err != nil {
 			return err.Error()
@@ -28,6 +28,7 @@ func TestRecompileGivesWhatCompileGives(t *testing.T) {
 		}
 		return out
 	}
+
 	earlier := compile(t, source())
 	was := describe(earlier, nil)
 	for name, change := range map[string]func(*policy.Source){
@@ -51,10 +52,10 @@ func TestRecompileGivesWhatCompileGives(t *testing.T) {
 		next := source()
 		change(&next)
 		if diff := cmp.Diff(describe(policy.Compile(next)), describe(earlier.Recompile(next))); diff != "" {
-			t.Errorf("%s (-Compile +Recompile):\n%s", name, diff)
+			t.Errorf("after changing %s, the results differ (-Compile +Recompile):\n%s", name, diff)
 		}
 		if diff := cmp.Diff(was, describe(earlier, nil)); diff != "" {
-			t.Fatalf("%s has changed the earlier set:\n%s", name, diff)
+			t.Fatalf("Recompile after changing %s modified the earlier set:\n%s", name, diff)
 		}
 	}
 }

@@ -8,11 +8,13 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// Each policy keeps ana out of /admin/users, and lets her in anywhere else, below /admin too.
-func TestNoSpellingOfAPathPassesARule(t *testing.T) {
+// Each policy denies ana access to /admin/users, and allows every other path, including other paths below
+// /admin.
+func TestAlternativePathSpellingsCannotBypassRules(t *testing.T) {
 	t.Parallel()
 	const others = `@id("others") permit (principal, action in Action::"http", resource == Route::"wiki") `
 	const no = `@id("no") forbid (principal, action in Action::"http", resource) when `
+
 	for name, src := range map[string]policy.Source{
 		"a deny of all below":       wiki(t, `[{authenticated: true}]`, `[{paths: [/admin/users/]}]`, ""),
 		"a deny of it alone":        wiki(t, `[{authenticated: true}]`, `[{paths: [=/admin/users]}]`, ""),
@@ -40,6 +42,7 @@ func TestNoSpellingOfAPathPassesARule(t *testing.T) {
 			decide := func(path string) policy.Decision {
 				return s.Decide(anaReads(func(r *policy.Request) { r.Path = path }))
 			}
+
 			for _, path := range []string{
 				"/admin/users", "/Admin/users", "/ADMIN/USERS", "/admin/users/", "/admin/Users/", "/admin/users.json",
 				"/admin/users.JSON",
@@ -52,37 +55,40 @@ func TestNoSpellingOfAPathPassesARule(t *testing.T) {
 				"/admin/users?x.css", "/admin/users？", "/admin/users#x",
 			} {
 				if d := decide(path); d.Allow {
-					t.Errorf("%q is allowed: %s", path, d.Reason)
+					t.Errorf("%q is allowed (%s), want it denied", path, d.Reason)
 				}
 			}
+
 			for _, path := range []string{
 				"/", "/admin", "/Admin", "/Admin/", "/admin.js", "/Foo", "/Foo/user", "/admin/user", "/admin/userses",
 				"/users.admin/x", "/café/K", "/a b/$x:y",
 			} {
 				if d := decide(path); !d.Allow {
-					t.Errorf("%q is refused: %s", path, d.Reason)
+					t.Errorf("%q is denied (%s), want it allowed", path, d.Reason)
 				}
 			}
 		})
 	}
 }
 
-func TestARouteCanSayThatSpellingsDiffer(t *testing.T) {
+func TestExactPathsDisablesSpellingChecks(t *testing.T) {
 	t.Parallel()
 	src := wiki(t, `[{authenticated: true}]`, `[{paths: [/admin/]}]`, "")
 	at := func(path string) *policy.Request { return anaReads(func(r *policy.Request) { r.Path = path }) }
+
 	d := compile(t, src).Decide(at("/Admin"))
 	if want := "the application may take the path for another spelling of it: forbidden by wiki!0"; d.Allow ||
 		!d.Spelling || d.Reason != want {
-		t.Errorf("got %+v, want %q", d, want)
+		t.Errorf("Decide(/Admin) = %+v, want a denial for its spelling with the reason %q", d, want)
 	}
+
 	src.Routes[0].ExactPaths = true
 	s := compile(t, src)
 	if d := s.Decide(at("/Admin")); !d.Allow {
-		t.Errorf("refused: %+v", d)
+		t.Errorf("Decide(/Admin) with exact paths = %+v, want it allowed", d)
 	}
 	if d := s.Decide(at("/admin")); d.Allow || d.Spelling {
-		t.Errorf("the path as it is written: %+v", d)
+		t.Errorf("Decide(/admin) with exact paths = %+v, want a denial that is not for its spelling", d)
 	}
 }
 
@@ -91,24 +97,26 @@ func tagged(s policy.Source) policy.Source {
 	return s
 }
 
-// What is allowed as it is spelled stays allowed where no rule says otherwise for another spelling.
-func TestOrdinaryPathsPassRulesThatNameThem(t *testing.T) {
+// A path that is allowed as spelled stays allowed, unless a rule denies another spelling of it.
+func TestPathsAllowedAsSpelledStayAllowed(t *testing.T) {
 	t.Parallel()
 	s := compile(t, wiki(t, `[{authenticated: true, paths: [/Docs/, =/data/report.json, =/Index/, /api.v1/]}]`,
 		`[{paths: [/private/, =/data/report.xml]}]`,
 		`@id("files") permit (principal, action in Action::"http", resource) when { context.http.path like "/Files/*.PDF" };`))
+
 	for path, want := range map[string]bool{
 		"/Docs": true, "/Docs/": true, "/Docs/A.B/c.html": true, "/docs": false, "/data/report.json": true,
 		"/data/report": false, "/data/report.xml": false,
 		"/Index/": true, "/Index": false, "/api.v1/x": true, "/Files/a.PDF": true, "/Files/a.pdf": false,
 	} {
 		if d := s.Decide(anaReads(func(r *policy.Request) { r.Path = path })); d.Allow != want {
-			t.Errorf("%s: %+v, want %t", path, d, want)
+			t.Errorf("Decide(%s) = %+v, want Allow = %t", path, d, want)
 		}
 	}
 }
 
-// FuzzSpelling: no spelling that an application takes for a path gets a laxer decision than the path itself.
+// FuzzSpelling checks that no alternative spelling of a path gets a more permissive decision than the path
+// itself.
 func FuzzSpelling(f *testing.F) {
 	for i, seed := range []string{"/admin/x", "/api/admin", "/a/b.json", "/public/admin", "/straße/k",
 		"/strasse", "/a/b", "/#/admin", "/"} {
@@ -116,6 +124,7 @@ func FuzzSpelling(f *testing.F) {
 			f.Add(seed, n+uint64(i))
 		}
 	}
+
 	s := compile(f, wiki(f, `[{authenticated: true}]`, `[{paths: [/admin/, =/a/b, /k/, /strasse/]}]`,
 		`@id("like") forbid (principal, action in Action::"http", resource) when { context.http.path like "*/admin*" };`))
 	f.Fuzz(func(t *testing.T, path string, seed uint64) {
@@ -123,18 +132,19 @@ func FuzzSpelling(f *testing.F) {
 		decide := func(path string) policy.Decision {
 			return s.Decide(anaReads(func(r *policy.Request) { r.Path = path }))
 		}
+
 		other := respell(path, rand.New(rand.NewPCG(seed, seed)))
 		if was, is := decide(path), decide(other); !was.Allow && !strings.HasPrefix(was.Reason, "refused") &&
 			is.Allow {
-			t.Fatalf("%q is refused (%s), %q is allowed (%s)", path, was.Reason, other, is.Reason)
+			t.Fatalf("%q is denied (%s), but its other spelling %q is allowed (%s)", path, was.Reason, other, is.Reason)
 		}
 		if once := policy.Fold(path); strings.HasPrefix(path, "/") && policy.Fold(once) != once {
-			t.Fatalf("%q folds to %q, and that to %q", path, once, policy.Fold(once))
+			t.Fatalf("Fold is not idempotent: %q folds to %q, and that to %q", path, once, policy.Fold(once))
 		}
 	})
 }
 
-// respell writes a path as an application might read it too.
+// respell returns a random spelling that an application might treat as the same path.
 func respell(path string, r *rand.Rand) string {
 	var b strings.Builder
 	for i, c := range path {

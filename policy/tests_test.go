@@ -36,13 +36,13 @@ func parseTests(t *testing.T, text string) policy.Tests {
 	return out
 }
 
-func TestRunTests(t *testing.T) {
+func TestRunTestsReportsFailedExpectations(t *testing.T) {
 	t.Parallel()
 	const allow = `[{groups: [okta/eng], methods: read, hours: office}]`
 	for name, tc := range map[string]struct {
 		tests  string
 		cedar  string
-		failed string // "name: problem"; empty: none
+		failed string // the expected failure as "name: problem"; empty if all tests pass
 	}{
 		"all pass": {wikiTests, "", ""},
 		"wrong answer": {strings.Replace(wikiTests, "expect: allow", "expect: deny", 1), "",
@@ -83,10 +83,11 @@ func TestRunTests(t *testing.T) {
 					failed = append(failed, strings.TrimSpace(r.Name)+": "+r.Problem)
 				}
 			}
+
 			got := strings.Join(failed, "\n")
 			if !strings.HasPrefix(got, tc.failed) || tc.failed == "" && got != "" || tc.failed != "" &&
 				len(failed) != 1 {
-				t.Errorf("got %q, want %q", got, tc.failed)
+				t.Errorf("failures = %q, want exactly one that starts with %q (empty means none)", got, tc.failed)
 			}
 		})
 	}
@@ -116,7 +117,7 @@ func TestParseTestsIsStrict(t *testing.T) {
 	} {
 		_, err := policy.ParseTests("t.yaml", []byte(tc.text))
 		if err == nil || !strings.Contains(err.Error(), tc.want) {
-			t.Errorf("%s: %v, want %q", name, err, tc.want)
+			t.Errorf("%s: got error %v, want one that contains %q", name, err, tc.want)
 		}
 	}
 }
@@ -125,13 +126,14 @@ func FuzzParseTests(f *testing.F) {
 	f.Add(wikiTests)
 	f.Add("never:\n- {allow: true, keyring_age: \">24h\", methods: [write, GET], path: /x, ip: 10.0.0.1}\n")
 	s := compile(f, wiki(f, `[{anyone: true}]`, `[]`, ""))
+
 	f.Fuzz(func(t *testing.T, text string) {
 		tests, err := policy.ParseTests("t.yaml", []byte(text))
 		if err != nil {
 			return
 		}
 		if got := len(s.RunTests(tests)); got != len(tests.Tests)+len(tests.Never) {
-			t.Fatalf("%d results", got)
+			t.Fatalf("RunTests returned %d results, want one for each test and never rule", got)
 		}
 	})
 }

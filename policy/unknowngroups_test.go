@@ -11,7 +11,7 @@ func unknownGroups(r *policy.Request) {
 	r.Principal.Groups, r.Principal.GroupsUnknown = nil, true
 }
 
-func TestRulesThatAskForGroupsRefuseWhoseGroupsAreNotKnown(t *testing.T) {
+func TestGroupRulesDenyUserWithUnknownGroups(t *testing.T) {
 	t.Parallel()
 	const everyone, nobody = `[{authenticated: true}]`, `[]`
 	for name, test := range map[string]struct {
@@ -60,14 +60,16 @@ func TestRulesThatAskForGroupsRefuseWhoseGroupsAreNotKnown(t *testing.T) {
 			if test.deny == "" {
 				test.deny = nobody
 			}
+
 			s := compile(t, wiki(t, test.allow, test.deny, test.cedar))
 			got, err := s.Explain(anaReads(unknownGroups))
 			if err != nil {
 				t.Fatal(err)
 			}
 			if got.Decision.Allow != test.want {
-				t.Errorf("allow is %t: %s", got.Decision.Allow, got.Decision.Reason)
+				t.Errorf("Allow = %t (%s), want %t", got.Decision.Allow, got.Decision.Reason, test.want)
 			}
+
 			var applied []string
 			for _, c := range got.Checks {
 				if c.Applies && c.Policy.Forbid != got.Decision.Allow {
@@ -75,18 +77,20 @@ func TestRulesThatAskForGroupsRefuseWhoseGroupsAreNotKnown(t *testing.T) {
 				}
 			}
 			if !slices.Equal(applied, got.Decision.Policies) {
-				t.Errorf("decided by %v, explained by %v", got.Decision.Policies, applied)
+				t.Errorf("deciding policies: Decide has %v and Explain has %v, want the same", got.Decision.Policies, applied)
 			}
 		})
 	}
 }
 
-// Many identity providers, such as Google, name no groups at all: their users are in no group of another.
-func TestRulesForGroupsOfAnotherProviderTakeUsersAsInNone(t *testing.T) {
+// Many identity providers, such as Google, send no groups at all. Their users count as not being in any
+// group of another provider.
+func TestUnknownGroupsDoNotAffectOtherProvidersRules(t *testing.T) {
 	t.Parallel()
 	s := compile(t, wiki(t, `[{authenticated: true}]`,
 		`[{groups: [okta/contractors]}, {groups: [okta/a, entra/b], paths: [/entra/]}]`,
 		`@id("staff") forbid (principal, action, resource) when { principal in [Group::"okta/c", Group::"okta/d"] };`))
+
 	for _, test := range []struct {
 		subject, path string
 		want          bool
@@ -99,12 +103,12 @@ func TestRulesForGroupsOfAnotherProviderTakeUsersAsInNone(t *testing.T) {
 				test.path
 		}))
 		if d.Allow != test.want {
-			t.Errorf("%s at %s: %+v, want %t", test.subject, test.path, d, test.want)
+			t.Errorf("%s at %s: Decide = %+v, want Allow = %t", test.subject, test.path, d, test.want)
 		}
 	}
 }
 
-func TestPolicyTestsKnowUsersWhoseGroupsAreNotKnown(t *testing.T) {
+func TestPolicyTestsSupportUsersWithUnknownGroups(t *testing.T) {
 	t.Parallel()
 	s := compile(t, wiki(t, `[{authenticated: true}]`, `[{groups: [okta/contractors]}]`, ""))
 	tests, err := policy.ParseTests("t.yaml", []byte(`
@@ -118,27 +122,29 @@ tests:
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for _, r := range s.RunTests(tests) {
 		if !r.Pass {
-			t.Errorf("%s: %s", r.Name, r.Problem)
+			t.Errorf("policy test %q failed: %s", r.Name, r.Problem)
 		}
 	}
 }
 
-func TestTheDigestOfNamedGroupsFollowsThePolicies(t *testing.T) {
+func TestGroupsDigestDependsOnNamedGroups(t *testing.T) {
 	t.Parallel()
 	one := compile(t, wiki(t, `[{groups: [okta/eng, google/eng]}]`, `[{groups: [okta/contractors]}]`, ""))
 	same := compile(t, wiki(t, `[{groups: [okta/contractors]}]`, `[]`,
 		`@id("x") permit (principal, action, resource) when { principal in Group::"okta/eng" };`))
 	other := compile(t, wiki(t, `[{groups: [okta/eng]}]`, `[]`, ""))
+
 	if got := one.Groups("okta"); !slices.Equal(got, []string{"okta/contractors", "okta/eng"}) {
-		t.Errorf("groups of okta: %v", got)
+		t.Errorf("Groups(okta) = %v, want okta/contractors and okta/eng", got)
 	}
 	if one.GroupsDigest("okta") != same.GroupsDigest("okta") ||
 		one.GroupsDigest("okta") == other.GroupsDigest("okta") {
-		t.Error("the digest does not tell the names apart")
+		t.Error("GroupsDigest must be equal for sets that name the same groups, and differ otherwise")
 	}
 	if none := one.GroupsDigest("entra"); none == "" || none == one.GroupsDigest("google") {
-		t.Errorf("digest of no names: %q", none)
+		t.Errorf("GroupsDigest of a provider without named groups = %q, want it non-empty and distinct", none)
 	}
 }

@@ -13,7 +13,8 @@ import (
 
 func anyOf[T any](r *rand.Rand, of ...T) T { return of[r.IntN(len(of))] }
 
-// manyRules has enough rules for an index, both in the route and in Cedar for all routes.
+// manyRules compiles enough random rules to get an index, both in the route and in the Cedar policies for
+// all routes.
 func manyRules(t *testing.T, r *rand.Rand) *policy.Set {
 	t.Helper()
 	fill := func(text string) string {
@@ -22,12 +23,14 @@ func manyRules(t *testing.T, r *rand.Rand) *policy.Set {
 		}
 		return text
 	}
+
 	var allow, deny, cedar []string
 	item := func() string {
 		return fill("{" + anyOf(r, "emails: [u#@d#.com, U#@d#.com]", "domains: [d#.com]", "users: [okta/u#]",
 			"groups: [okta/g#]", "groups: [okta/g#, temporary/t#]", "groups: [okta/g#, okta/g#]") +
 			anyOf(r, "", ", methods: write", ", accounts: [a#, a#]", ", accounts: [a#*, b#]") + "}")
 	}
+
 	for i := range 36 {
 		if i < 3 {
 			deny = append(deny, item())
@@ -45,6 +48,7 @@ func manyRules(t *testing.T, r *rand.Rand) *policy.Set {
 				`context has account && context.account like "*#"`,
 				`context has account && principal has domain && context.account == principal.domain`))))
 	}
+
 	return compile(t, gateway(t, "["+strings.Join(allow, ", ")+"]", "["+strings.Join(deny, ", ")+"]",
 		strings.Join(cedar, "\n")))
 }
@@ -61,8 +65,8 @@ func randomUser(r *rand.Rand) edit {
 	return func(q *policy.Request) { q.Principal, q.Method = who, method }
 }
 
-// Explain tries each policy by itself, without any index.
-func TestTheIndexOfPrincipalsChangesNoAnswer(t *testing.T) {
+// Explain is the reference here, because it evaluates each policy separately, without any index.
+func TestPrincipalIndexDoesNotChangeDecisions(t *testing.T) {
 	t.Parallel()
 	r, answers := rand.New(rand.NewPCG(39, 6)), map[bool]int{}
 	for range 10 {
@@ -73,32 +77,36 @@ func TestTheIndexOfPrincipalsChangesNoAnswer(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			applying := map[bool][]string{}
 			for _, c := range why.Checks {
 				if c.Applies {
 					applying[c.Policy.Forbid] = append(applying[c.Policy.Forbid], c.Policy.ID)
 				}
 			}
+
 			forbidden := len(applying[true]) > 0
 			want := slices.Sorted(slices.Values(applying[forbidden]))
 			answers[why.Decision.Allow]++
 			if d := why.Decision; d.Allow != (!forbidden && len(want) > 0) || !slices.Equal(d.Policies, want) {
-				t.Fatalf("%+v: %+v, but these apply: %v", q, d, applying)
+				t.Fatalf("request %+v: decision %+v disagrees with the policies that apply (by forbid): %v", q, d, applying)
 			}
 		}
 	}
+
 	if answers[true] < 30 || answers[false] < 30 {
-		t.Errorf("too few cases of one answer: %v", answers)
+		t.Errorf("decisions by Allow = %v, want at least 30 of each for a meaningful test", answers)
 	}
 }
 
-func TestEachAccountGetsTheAnswerOfADistinctOne(t *testing.T) {
+func TestDistinctAccountsCoverEveryDecision(t *testing.T) {
 	t.Parallel()
 	var list []string
 	for i := range 10 {
 		list = append(list, fmt.Sprint("a", i), fmt.Sprint("a", i, "x"), fmt.Sprint("b", i), fmt.Sprintf("d%d.com", i))
 	}
 	slices.Sort(list)
+
 	r, tried, all := rand.New(rand.NewPCG(39, 6)), 0, 0
 	for range 5 {
 		set := manyRules(t, r)
@@ -109,25 +117,28 @@ func TestEachAccountGetsTheAnswerOfADistinctOne(t *testing.T) {
 			for _, name := range distinct {
 				answers[answer(name)] = true
 			}
+
 			for _, name := range list {
 				if !answers[answer(name)] {
-					t.Fatalf("%+v: none of %q gets the answer of %s: %s", anaReads(user), distinct, name, answer(name))
+					t.Fatalf("request %+v: none of the distinct accounts %q gets the same decision as %s: %s",
+						anaReads(user), distinct, name, answer(name))
 				}
 			}
 			tried, all = tried+len(distinct), all+len(list)
 		}
 	}
+
 	if tried > all/2 {
-		t.Errorf("%d of %d accounts are distinct", tried, all)
+		t.Errorf("%d of %d accounts are distinct, want at most half", tried, all)
 	}
 }
 
-func TestAllAccountsAreDistinctIfAPolicyComputesWithThem(t *testing.T) {
+func TestAllAccountsAreDistinctIfPolicyComputesWithThem(t *testing.T) {
 	t.Parallel()
 	set := compile(t, gateway(t, "[{anyone: true}]", "", `@id("p") forbid (principal, action, resource) when {
 		context has account && resource.hasTag(context.account) };`))
 	list := []string{"a", "b", "team"}
 	if got := policy.DistinctAccounts(list, set.Slice(anaReads())); !slices.Equal(got, list) {
-		t.Errorf("%q", got)
+		t.Errorf("DistinctAccounts = %q, want all of %q", got, list)
 	}
 }

@@ -10,13 +10,14 @@ import (
 	"github.com/iapmesh/iapmesh/audit/collect"
 )
 
-func TestEachWriteToTheBucketAsksForEncryption(t *testing.T) {
+func TestEveryBucketWriteRequestsServerSideEncryption(t *testing.T) {
 	t.Parallel()
 	const key = "arn:aws:kms:eu-west-1:111122223333:key/1234abcd"
-	s := newSite(t)
+	s := newBucketFixture(t)
 	if s.Real {
-		t.Skip("this storage has no KMS")
+		t.Skip("the real object storage under test has no KMS")
 	}
+
 	s.bucket.ServerSideEncryption, s.bucket.KMSKeyID = "aws:kms", key
 	var written sync.Map
 	s.Fail(func(r *http.Request) bool {
@@ -28,16 +29,19 @@ func TestEachWriteToTheBucketAsksForEncryption(t *testing.T) {
 		}
 		// S3 refuses a read that has these headers.
 		if want := r.Method == http.MethodPut; (got == "aws:kms "+key) != want || signed != want {
-			t.Errorf("%s %s has %q, signed: %v", r.Method, r.URL.Path, got, signed)
+			t.Errorf("%s %s: encryption headers = %q, signed = %v; want signed KMS headers on PUT requests only",
+				r.Method, r.URL.Path, got, signed)
 		}
 		return false
 	})
+
 	m := s.join("agg", func(c *collect.Config) { c.Keep = 24 * time.Hour })
-	m.take(0, 150)
-	s.pass(26*time.Hour, m)
+	m.receive(0, 150)
+	s.advanceAndSync(26*time.Hour, m)
+
 	for _, kind := range []string{"aggregators", "day=", "index", "deleted"} {
 		if _, ok := written.Load(kind[:3]); !ok {
-			t.Errorf("nothing was written below %s", kind)
+			t.Errorf("no object was written under %s, want every kind of object covered by the test", kind)
 		}
 	}
 }

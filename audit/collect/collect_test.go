@@ -16,16 +16,18 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-func TestATrailArrivesWholeAndProved(t *testing.T) {
+func TestShippedLogArrivesCompleteAndVerifies(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	agg := serve(t, dir)
 	n := start(t, "n1", t.TempDir(), func() *server { return agg })
+
 	n.append(t, decisions(0, 3000)...)
-	eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
+	eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
 	if got := paths(t, agg.Aggregator, collect.Filter{}); !slices.Equal(got, numbers(0, 3000)) {
-		t.Errorf("%d decisions stored", len(got))
+		t.Errorf("stored decisions = %d, want 3000 in order", len(got))
 	}
+
 	remote := prove(t, agg)
 	local, err := collect.VerifyStore(dir, verifier())
 	if err != nil {
@@ -34,45 +36,52 @@ func TestATrailArrivesWholeAndProved(t *testing.T) {
 	for where, r := range map[string]audit.Report{"fetched": remote, "stored": local} {
 		if len(r.Runs) != 1 || len(r.Findings()) != 0 || r.Runs[0].Proved != 3001 ||
 			r.Runs[0].Countersigned != 3001 {
-			t.Errorf("%s: %+v", where, r)
+			t.Errorf("verification of the %s log = %+v, want one run with 3001 records proved and countersigned, and no findings",
+				where, r)
 		}
 	}
 }
 
-// Whatever a node has written when it is told to end is with the aggregator when it has, and where none is
-// connected it does not wait.
-func TestATrailIsShippedToItsEnd(t *testing.T) {
+// When a node stops, the aggregator must have every record that the node wrote before. If no aggregator is
+// connected, the node stops without waiting.
+func TestShipperDrainsSpoolOnShutdown(t *testing.T) {
 	t.Parallel()
 	agg := serve(t, t.TempDir())
 	n := start(t, "n1", t.TempDir(), func() *server { return agg })
+
 	n.append(t, decisions(0, 10)...)
 	if err := n.shipper.Drain(t.Context()); err != nil || n.Depth() != 0 {
-		t.Errorf("drained: %v, and %d records are left", err, n.Depth())
+		t.Errorf("Drain: error %v with %d records left, want no error and none left", err, n.Depth())
 	}
+
 	n.append(t, decisions(10, 500)...)
 	last := decisions(500, 501)[0]
-	last.Kind = audit.KindOutcome // which is written when there is time
+	last.Kind = audit.KindOutcome // outcomes are written asynchronously
 	if _, err := n.Append(&last); err != nil {
 		t.Fatal(err)
 	}
+
 	n.stop()
 	if n.Depth() != 0 {
-		t.Errorf("%d records were left behind", n.Depth())
+		t.Errorf("unacknowledged records after shutdown = %d, want 0", n.Depth())
 	}
 	if got := paths(t, agg.Aggregator, collect.Filter{}); !slices.Equal(got, numbers(0, 500)) {
-		t.Errorf("%d decisions stored when the node had ended, want 500", len(got))
+		t.Errorf("stored decisions after the node stopped = %d, want 500", len(got))
 	}
+
 	alone := start(t, "n2", t.TempDir(), func() *server { return agg })
-	if err := alone.shipper.Drain(t.Context()); err != nil { // so it is connected
+	if err := alone.shipper.Drain(t.Context()); err != nil { // ensures that the node is connected
 		t.Fatal(err)
 	}
+
 	agg.stop()
 	alone.append(t, decisions(0, 10)...)
 	brief, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
 	defer cancel()
 	if err := alone.shipper.Drain(brief); !fault.Is(err, fault.Unavailable) {
-		t.Errorf("drained without an aggregator: %v", err)
+		t.Errorf("Drain without an aggregator: got error %v, want Unavailable", err)
 	}
+
 	ended := make(chan struct{})
 	go func() {
 		defer close(ended)
@@ -80,8 +89,8 @@ func TestATrailIsShippedToItsEnd(t *testing.T) {
 	}()
 	select {
 	case <-ended:
-	case <-time.After(patience): // it would linger for an hour
-		t.Fatal("it waits for nobody")
+	case <-time.After(patience): // a node that waits for an aggregator would linger for an hour
+		t.Fatal("the node did not stop, want it to stop at once when no aggregator is connected")
 	}
 }
 
@@ -96,9 +105,10 @@ func TestBrokenStreamsAndRestartsStoreEachRecordOnce(t *testing.T) {
 		return agg
 	}
 	n := start(t, "n1", spoolDir, current)
+
 	for round := range 4 {
 		n.append(t, decisions(1000*round, 1000*round+1000)...)
-		eventually(t, "something acknowledged", func() bool { return n.Depth() < 1000 })
+		eventually(t, "some records are acknowledged", func() bool { return n.Depth() < 1000 })
 		switch round {
 		case 0, 2: // the aggregator restarts
 			mu.Lock()
@@ -113,33 +123,37 @@ func TestBrokenStreamsAndRestartsStoreEachRecordOnce(t *testing.T) {
 			n = start(t, "n1", spoolDir, current)
 		}
 	}
+
 	n.append(t, decisions(4000, 4010)...)
-	eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
+	eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
 	if got := paths(t, current().Aggregator, collect.Filter{}); !slices.Equal(got, numbers(0, 4010)) {
 		t.Errorf("%d decisions stored, want 4010", len(got))
 	}
+
 	r, err := collect.VerifyStore(store, verifier())
 	if err != nil || len(r.Findings()) != 0 || len(r.Runs) != 3 {
-		t.Errorf("%+v, %v", r, err)
+		t.Errorf("VerifyStore = %+v, %v; want 3 runs and no findings", r, err)
 	}
 }
 
-func TestWhatWasNotProvedWhenTheAggregatorDiedIsSentAgain(t *testing.T) {
+func TestAggregatorDiscardsUnprovedRecordsAfterCrash(t *testing.T) {
 	t.Parallel()
 	store := t.TempDir()
 	agg := serve(t, store)
 	n := start(t, "n1", t.TempDir(), func() *server { return agg })
 	n.append(t, decisions(0, 500)...)
-	eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
+	eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
 	n.stop()
 	agg.stop()
+
 	files := segmentsOf(t, store, "n1")
 	last := files[len(files)-1]
 	data, err := os.ReadFile(last)
 	if err != nil {
 		t.Fatal(err)
 	}
-	// A torn stretch: whole records, and half of one, that no checkpoint follows.
+
+	// Simulate a torn write: append complete records and a partial one, with no checkpoint after them.
 	var torn []byte
 	run, _ := audit.ParseRun(n.RunName())
 	for i := range 3 {
@@ -149,13 +163,14 @@ func TestWhatWasNotProvedWhenTheAggregatorDiedIsSentAgain(t *testing.T) {
 	if err := os.WriteFile(last, append(data, torn[:len(torn)-5]...), 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	again := open(t, store)
 	defer again.Close()
 	if got := paths(t, again, collect.Filter{}); !slices.Equal(got, numbers(0, 500)) {
-		t.Errorf("%d decisions, last %v", len(got), got[len(got)-1])
+		t.Errorf("stored decisions = %d, ending with %v; want 500, ending with 499", len(got), got[len(got)-1])
 	}
 	if r, err := collect.VerifyStore(store, verifier()); err != nil || len(r.Findings()) != 0 {
-		t.Errorf("%v, %v", r.Findings(), err)
+		t.Errorf("VerifyStore: findings %v, error %v; want neither", r.Findings(), err)
 	}
 }
 
@@ -163,13 +178,13 @@ func segmentsOf(t testing.TB, dir, node string) []string {
 	t.Helper()
 	files, err := filepath.Glob(filepath.Join(dir, node, "*", "*.segment"))
 	if err != nil || len(files) == 0 {
-		t.Fatalf("segments: %v, %v", files, err)
+		t.Fatalf("segment files = %v, error %v; want at least one file", files, err)
 	}
 	return files
 }
 
-// segmentWith is the segment that holds a text: how many records the first stretch of an audit log takes
-// depends on when its second ends.
+// segmentWith returns the segment that contains text. Tests have to search for it, because the number of
+// records under a log's first checkpoint depends on timing.
 func segmentWith(t testing.TB, dir, node, text string) (file string, data []byte) {
 	t.Helper()
 	for _, file := range segmentsOf(t, dir, node) {
@@ -181,20 +196,21 @@ func segmentWith(t testing.TB, dir, node, text string) (file string, data []byte
 			return file, data
 		}
 	}
-	t.Fatalf("no segment holds %s", text)
+	t.Fatalf("no segment contains %s", text)
 	return "", nil
 }
 
-func TestAChangedStoreIsFound(t *testing.T) {
+func TestVerifyStoreDetectsModifiedSegments(t *testing.T) {
 	t.Parallel()
 	store := t.TempDir()
 	agg := serve(t, store)
 	n := start(t, "n1", t.TempDir(), func() *server { return agg })
 	n.append(t, decisions(0, 2000)...)
-	eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
+	eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
 	n.append(t, decisions(2000, 2010)...)
-	eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
+	eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
 	agg.stop()
+
 	file, whole := segmentWith(t, store, "n1", `"path":"77"`)
 	for name, tc := range map[string]struct {
 		change func([]byte) []byte
@@ -225,22 +241,23 @@ func TestAChangedStoreIsFound(t *testing.T) {
 		if err := os.WriteFile(file, tc.change(bytes.Clone(whole)), 0o600); err != nil {
 			t.Fatal(err)
 		}
+
 		r, err := collect.VerifyStore(store, verifier())
 		if err != nil {
 			t.Fatal(err)
 		}
 		if r.OK() || !slices.ContainsFunc(r.Findings(), func(f audit.Finding) bool { return f.Kind == tc.want }) {
-			t.Errorf("%s: want %s, found %v", name, tc.want, r.Findings())
+			t.Errorf("%s: want a failed verification with a %s finding, got %v", name, tc.want, r.Findings())
 		}
 		if name == "a record, checksum and all" && (r.Runs[0].Proved < 10 || r.Runs[0].Size != 2011) {
-			t.Errorf("%s: the stretches after it are not proved: %+v", name, r.Runs[0])
+			t.Errorf("%s: run = %+v, want size 2011 with at least 10 records proved after the modified one", name, r.Runs[0])
 		}
 	}
 }
 
-// A node that has changed its aggregator leaves a part of its audit log at each: alone either lacks the
-// other's, together they are whole.
-func TestAggregatorsAreJudgedTogether(t *testing.T) {
+// A node that switches aggregators leaves part of its audit log on each. Neither aggregator has the
+// complete log, but together they do.
+func TestVerificationCombinesLogsOfSeveralAggregators(t *testing.T) {
 	t.Parallel()
 	store := t.TempDir()
 	first, second := serve(t, store), serve(t, t.TempDir())
@@ -252,41 +269,48 @@ func TestAggregatorsAreJudgedTogether(t *testing.T) {
 		defer mu.Unlock()
 		return agg
 	})
-	// Enough for segments to be recycled once the first aggregator has them; the second has to begin in the
-	// middle.
+
+	// Write enough records that the spool recycles segments once the first aggregator has them. The second
+	// aggregator then has to start in the middle of the log.
 	for i := range 8 {
 		n.append(t, decisions(1000*i, 1000*i+1000)...)
-		eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
+		eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
 	}
+
 	mu.Lock()
 	agg = second
 	mu.Unlock()
 	first.stop()
 	n.append(t, decisions(8000, 8100)...)
-	eventually(t, "all acknowledged by the second", func() bool { return n.Depth() == 0 })
+	eventually(t, "the second aggregator has acknowledged all records", func() bool { return n.Depth() == 0 })
+
 	got := paths(t, second.Aggregator, collect.Filter{})
 	if len(got) == 0 || len(got) >= 8100 || got[len(got)-1] != "8099" {
-		t.Fatalf("%d decisions at the second aggregator", len(got))
+		t.Fatalf("the second aggregator has %d decisions, want only the later part of the 8100, ending with 8099", len(got))
 	}
+
 	r := prove(t, second)
 	if len(r.Findings()) != 1 || r.Findings()[0].Kind != audit.FindingMissing ||
 		r.Runs[0].Proved != r.Runs[0].Records || r.Runs[0].Proved != uint64(len(got)) {
-		t.Errorf("the second alone: %+v", r)
+		t.Errorf("verification of the second aggregator alone = %+v, want one FindingMissing and all of its records proved",
+			r)
 	}
+
 	again := serve(t, store)
 	for _, all := range [][]*server{{again, second}, {second, again}} {
 		if r := prove(t, all...); len(r.Findings()) != 0 || r.Runs[0].Proved != 8101 ||
 			r.Runs[0].Countersigned != 8101 {
-			t.Errorf("both: %+v", r)
+			t.Errorf("verification of both aggregators = %+v, want 8101 records proved and countersigned, and no findings", r)
 		}
 	}
 }
 
-func TestAQueryFollows(t *testing.T) {
+func TestFollowQueryReturnsNewRecords(t *testing.T) {
 	t.Parallel()
 	agg := serve(t, t.TempDir())
 	n := start(t, "n1", t.TempDir(), func() *server { return agg })
 	n.append(t, decisions(0, 5)...)
+
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	var got []string
@@ -308,7 +332,8 @@ func TestAQueryFollows(t *testing.T) {
 			cancel()
 		}
 	}
+
 	if !slices.Equal(got, numbers(0, 11)) || !errors.Is(last, context.Canceled) {
-		t.Errorf("%v, %v", got, last)
+		t.Errorf("followed paths = %v, final error %v; want 0 to 10 and context.Canceled", got, last)
 	}
 }

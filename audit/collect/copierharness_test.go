@@ -23,28 +23,29 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// copying is an aggregator with a copier that runs. It copies from nobody until it is told to.
-type copying struct {
+// copyingAggregator is an aggregator with a running copier. It has no peers until copyFromPeer adds one.
+type copyingAggregator struct {
 	*server
 	copier   *collect.Copier
 	dir      string
 	registry *prometheus.Registry
-	ahead    atomic.Int64 // its clock
-	admitted atomic.Int64 // how often it still admits a caller
+	ahead    atomic.Int64 // offset of the aggregator's clock
+	admitted atomic.Int64 // number of authorization checks that will still succeed
 	end      func()
 
 	mu    sync.Mutex
-	peers map[string]*link
+	peers map[string]*peerLink
 }
 
-// startCopying opens a store. Names of aggregators begin with "agg".
-func startCopying(t testing.TB, name, dir string, r retention) *copying {
+// startCopying starts an aggregator and its copier on the store in dir. The name must begin with "agg".
+func startCopying(t testing.TB, name, dir string, r retention) *copyingAggregator {
 	t.Helper()
-	c := &copying{dir: dir, registry: prometheus.NewRegistry()}
+	c := &copyingAggregator{dir: dir, registry: prometheus.NewRegistry()}
 	c.admitted.Store(1 << 62)
 	if r.now == nil {
 		r.now = func() time.Time { return time.Now().Add(time.Duration(c.ahead.Load())) }
 	}
+
 	a, err := collect.Open(collect.Config{
 		Dir: dir, Mesh: "m", Node: name, Signer: audit.SignWith(key(name)), NodeKey: public, Now: r.now,
 		Keep: r.keep, KeepBytes: r.bytes, MaxPending: 1 << 20, Registerer: c.registry,
@@ -54,6 +55,7 @@ func startCopying(t testing.TB, name, dir string, r retention) *copying {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	c.server = listen(t, a)
 	c.copier = a.NewCopier(collect.CopierConfig{
 		Interval: 2 * time.Millisecond,
@@ -89,6 +91,7 @@ func startCopying(t testing.TB, name, dir string, r retention) *copying {
 			return public(name)
 		},
 	})
+
 	ctx, cancel := context.WithCancel(context.Background())
 	var group sync.WaitGroup
 	group.Go(func() { _ = c.copier.Run(ctx) })
@@ -101,16 +104,16 @@ func startCopying(t testing.TB, name, dir string, r retention) *copying {
 	return c
 }
 
-// link is the way to a peer, without a network.
-type link struct {
-	peer                 *copying
+// peerLink is an in-memory connection to a peer's copy service.
+type peerLink struct {
+	peer                 *copyingAggregator
 	name                 string
 	lists, runs, fetches atomic.Int64
 	bytes                atomic.Int64
-	instead              func(n int) []byte // nil, or the messages that come instead of the peer's; nil: the end
+	fakeReply            func(n int) []byte // if set, supplies the nth message in place of the peer; a nil message ends the stream
 }
 
-func (l *link) ListRanges(
+func (l *peerLink) ListRanges(
 	ctx context.Context, req *iapmeshv1.ListRangesRequest, _ ...grpc.CallOption,
 ) (*iapmeshv1.ListRangesResponse, error) {
 	defer l.lists.Add(1)
@@ -119,14 +122,15 @@ func (l *link) ListRanges(
 	return resp, err
 }
 
-func (l *link) FetchRanges(
+func (l *peerLink) FetchRanges(
 	ctx context.Context, req *iapmeshv1.FetchRangesRequest, _ ...grpc.CallOption,
 ) (iapmeshv1.AuditCopyService_FetchRangesClient, error) {
 	l.fetches.Add(1)
-	if l.instead != nil {
-		return &rangesStream{next: l.instead, end: io.EOF}, nil
+	if l.fakeReply != nil {
+		return &rangesStream{next: l.fakeReply, end: io.EOF}, nil
 	}
-	answer := &fetching{ctx: ctx}
+
+	answer := &rangesServerStream{ctx: ctx}
 	end := l.peer.copier.FetchRanges(req, answer)
 	if end == nil {
 		end = io.EOF
@@ -144,16 +148,16 @@ func messages(all ...[]byte) func(int) []byte {
 	}
 }
 
-// fetching and rangesStream are the two ends of FetchRanges.
-type fetching struct {
+// rangesServerStream is the server side of a FetchRanges call, and rangesStream is the client side.
+type rangesServerStream struct {
 	grpc.ServerStream
 	ctx      context.Context
 	messages [][]byte
 }
 
-func (f *fetching) Context() context.Context { return f.ctx }
+func (f *rangesServerStream) Context() context.Context { return f.ctx }
 
-func (f *fetching) Send(m *iapmeshv1.FetchRangesResponse) error {
+func (f *rangesServerStream) Send(m *iapmeshv1.FetchRangesResponse) error {
 	f.messages = append(f.messages, m.Frames)
 	return nil
 }
@@ -173,12 +177,12 @@ func (f *rangesStream) Recv() (*iapmeshv1.FetchRangesResponse, error) {
 	return &iapmeshv1.FetchRangesResponse{Frames: frames}, nil
 }
 
-// from lets the aggregator copy from one more peer, and waits until it has tried.
-func (c *copying) from(t testing.TB, l *link) *link {
+// copyFromPeer adds a peer for the aggregator to copy from, and waits until the copier has tried it.
+func (c *copyingAggregator) copyFromPeer(t testing.TB, l *peerLink) *peerLink {
 	t.Helper()
 	c.mu.Lock()
 	if c.peers == nil {
-		c.peers = map[string]*link{}
+		c.peers = map[string]*peerLink{}
 	}
 	l.name = fmt.Sprint("peer-", len(c.peers))
 	c.peers[l.name] = l
@@ -186,16 +190,17 @@ func (c *copying) from(t testing.TB, l *link) *link {
 	return l.settle(t)
 }
 
-// settle waits until a comparison that begins after now has ended.
-func (l *link) settle(t testing.TB) *link {
+// settle waits until the copier has started and finished a new comparison with the peer.
+func (l *peerLink) settle(t testing.TB) *peerLink {
 	t.Helper()
 	until := l.lists.Load() + 3
-	eventually(t, "a comparison", func() bool { return l.lists.Load() >= until })
+	eventually(t, "the copier has finished a comparison with its peer", func() bool { return l.lists.Load() >= until })
 	return l
 }
 
-// take lets n1 send the frames of a stretch. Each checkpoint must be acknowledged.
-func (c *copying) take(t testing.TB, s stretch) {
+// receive ships the frames to the aggregator as node n1, and fails the test unless every checkpoint is
+// acknowledged.
+func (c *copyingAggregator) receive(t testing.TB, s runFrames) {
 	t.Helper()
 	var in []*iapmeshv1.ShipRequest
 	checkpoints := 0
@@ -209,44 +214,48 @@ func (c *copying) take(t testing.TB, s stretch) {
 		}
 		in = append(in, m)
 	}
-	if _, acks, err := say(c.Aggregator, "n1", in...); len(acks) != checkpoints {
-		t.Fatalf("%d of %d checkpoints are acknowledged: %v", len(acks), checkpoints, err)
+
+	if _, acks, err := shipMessages(c.Aggregator, "n1", in...); len(acks) != checkpoints {
+		t.Fatalf("acknowledged checkpoints = %d, want %d; error: %v", len(acks), checkpoints, err)
 	}
 }
 
-// archive lets two hours pass, and turns all segments into packs.
-func (c *copying) archive(t testing.TB) {
+// archive advances the clock by two hours and converts all segments into packs.
+func (c *copyingAggregator) archive(t testing.TB) {
 	t.Helper()
 	c.ahead.Add(int64(2 * time.Hour))
 	if err := c.Archive(t.Context()); err != nil {
 		t.Fatal(err)
 	}
 	if len(must.Get(filepath.Glob(filepath.Join(c.dir, "archive", "*", "*", "*.parquet")))) == 0 {
-		t.Fatal("no pack was made")
+		t.Fatal("Archive created no pack, want at least one")
 	}
 }
 
-// proves fails unless this aggregator alone proves so many records, with findings of these kinds only.
-func (c *copying) proves(t testing.TB, records uint64, kinds ...audit.FindingKind) {
+// checkProved fails the test unless this aggregator alone proves the given number of records, with exactly
+// the given kinds of findings.
+func (c *copyingAggregator) checkProved(t testing.TB, records uint64, kinds ...audit.FindingKind) {
 	t.Helper()
 	report := prove(t, c.server)
 	var proved uint64
 	for _, run := range report.Runs {
 		proved += run.Proved
 	}
+
 	var found []audit.FindingKind
 	for _, f := range report.Findings() {
-		if f.Kind != audit.FindingClock { // the stretches are of 1970
+		if f.Kind != audit.FindingClock { // expected, because the test records are dated 1970
 			found = append(found, f.Kind)
 		}
 	}
+
 	if proved != records || !slices.Equal(found, kinds) {
-		t.Errorf("%d records are proved, with %v; want %d, with %v", proved, report.Findings(), records, kinds)
+		t.Errorf("proved %d records with the findings %v, want %d with %v", proved, report.Findings(), records, kinds)
 	}
 }
 
-// metric is the value of iapmesh_audit_aggregator_NAME.
-func (c *copying) metric(name string) float64 {
+// metric returns the value of the metric iapmesh_audit_aggregator_<name>.
+func (c *copyingAggregator) metric(name string) float64 {
 	for _, f := range must.Get(c.registry.Gather()) {
 		if m := f.GetMetric()[0]; f.GetName() == "iapmesh_audit_aggregator_"+name {
 			return m.GetCounter().GetValue() + m.GetGauge().GetValue()
@@ -255,8 +264,8 @@ func (c *copying) metric(name string) float64 {
 	return -1
 }
 
-// countersigned is a stretch as an aggregator has stored it at a time.
-func (s stretch) countersigned(by string, at time.Time) stretch {
+// countersigned returns the frames as the named aggregator would have stored them at the given time.
+func (s runFrames) countersigned(by string, at time.Time) runFrames {
 	out := slices.Clone(s)
 	for i, f := range out {
 		if f.Kind == audit.CheckpointFrame {
@@ -266,7 +275,7 @@ func (s stretch) countersigned(by string, at time.Time) stretch {
 	return out
 }
 
-func (s stretch) frames() (raw []byte) {
+func (s runFrames) frames() (raw []byte) {
 	for _, f := range s {
 		raw = audit.AppendFrame(raw, f)
 	}

@@ -16,54 +16,58 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// once fails unless the decisions are stored, each once and in any order.
-func once(t *testing.T, a *collect.Aggregator, want []string) {
+// checkStoredOnce fails the test unless each wanted decision is stored exactly once, in any order.
+func checkStoredOnce(t *testing.T, a *collect.Aggregator, want []string) {
 	t.Helper()
 	got := paths(t, a, collect.Filter{})
 	slices.Sort(got)
 	want = slices.Sorted(slices.Values(want))
 	if !slices.Equal(got, want) {
-		t.Errorf("stored %v, want %v", got, want)
+		t.Errorf("stored decisions = %v, want %v", got, want)
 	}
 }
 
-// A node runs again with a copy of its spool that is older than what the aggregator has: whatever it records
-// from then on is stored, and nothing of the copy waits for ever.
-func TestANodeGoesOnFromAnOlderCopy(t *testing.T) {
+// A node restarts from a copy of its spool that is older than the aggregator's data. All new records must
+// be stored, and no record in the copy may stay unacknowledged forever.
+func TestNodeResumesShippingFromOlderSpoolCopy(t *testing.T) {
 	t.Parallel()
 	agg := serve(t, t.TempDir())
 	current := func() *server { return agg }
 	dir := t.TempDir()
 	n := start(t, "n1", dir, current)
 	n.append(t, decisions(0, 100)...)
+
 	var copied string
-	eventually(t, "copied while no file was renamed", func() bool {
+	eventually(t, "the spool has been copied without a concurrent rename", func() bool {
 		copied = t.TempDir()
 		return exec.CommandContext(t.Context(), "cp", "-a", dir+"/.", copied).Run() == nil
 	})
-	// As of before they were acknowledged.
+	// Make the copy look as if it was taken before the records were acknowledged.
 	if err := os.Remove(copied + "/acks"); err != nil && !errors.Is(err, os.ErrNotExist) {
 		t.Fatal(err)
 	}
+
 	n.append(t, decisions(100, 200)...)
-	eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
+	eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
 	n.stop()
+
 	n = start(t, "n1", copied, current)
 	n.append(t, decisions(200, 300)...)
-	eventually(t, "all acknowledged, the copy's records too", func() bool { return n.Depth() == 0 })
-	once(t, agg.Aggregator, numbers(0, 300))
+	eventually(t, "all records, including the copied ones, are acknowledged", func() bool { return n.Depth() == 0 })
+
+	checkStoredOnce(t, agg.Aggregator, numbers(0, 300))
 	if r := prove(t, agg); !r.OK() {
-		t.Errorf("%+v", r.Findings())
+		t.Errorf("verification failed with the findings %+v", r.Findings())
 	}
 }
 
-// A virtual machine was resumed from a snapshot with its memory, so that two processes write one run. The
-// aggregator has what the other one wrote; what this one wrote since the snapshot is repeated in a run of its
-// own.
-func TestTwoProcessesThatWriteOneRunLoseNothing(t *testing.T) {
+// A virtual machine was resumed from a memory snapshot, so two processes write the same run. The aggregator
+// has the other process's records. This process must repeat the records that it wrote since the snapshot in
+// a new run.
+func TestTwoProcessesWritingSameRunLoseNoRecords(t *testing.T) {
 	t.Parallel()
 	store := t.TempDir()
-	var current atomic.Pointer[server] // nil: cut off
+	var current atomic.Pointer[server] // nil while the node is cut off from the aggregator
 	current.Store(serve(t, store))
 	dir := t.TempDir()
 	n := startWith(t, "n1", dir, collect.ShipperConfig{
@@ -75,13 +79,14 @@ func TestTwoProcessesThatWriteOneRunLoseNothing(t *testing.T) {
 			return nil, nil, errors.New("cut off")
 		},
 	})
+
 	n.append(t, decisions(0, 10)...)
-	eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
+	eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
 	current.Swap(nil).stop()
 	n.append(t, decisions(10, 20)...)
 
-	// The other process has written the same up to decision 14, and then others.
-	other := &history{node: "n1", tree: audit.NewTree()}
+	// The other process wrote the same records up to decision 14, and different ones after it.
+	other := &handmadeLog{node: "n1", tree: audit.NewTree()}
 	add := func(body []byte) {
 		other.frames = audit.AppendFrame(other.frames,
 			audit.Frame{Run: other.run, Seq: other.tree.Size(), Body: body})
@@ -91,39 +96,44 @@ func TestTwoProcessesThatWriteOneRunLoseNothing(t *testing.T) {
 	if other.run, err = audit.ParseRun(n.RunName()); err != nil {
 		t.Fatal(err)
 	}
-	for _, body := range bodies(t, dir, 16) {
+	for _, body := range spooledBodies(t, dir, 16) {
 		add(body)
 	}
 	for _, r := range decisions(100, 105) {
 		add(r.AppendJSON(nil))
 	}
+
 	agg := serve(t, store)
-	if _, answers, err := say(agg.Aggregator, "n1", other.framesMessage(),
-		other.note(t, "n1")); len(answers) != 1 || answers[0].GetAck() == nil {
-		t.Fatalf("the other's records: %v, %v", answers, err)
+	if _, answers, err := shipMessages(agg.Aggregator, "n1", other.framesMessage(),
+		other.checkpointMessage(t, "n1")); len(answers) != 1 || answers[0].GetAck() == nil {
+		t.Fatalf("shipping the other process's records: replies %v, error %v; want one acknowledgement", answers, err)
 	}
+
 	current.Store(agg)
 	n.append(t, decisions(20, 30)...)
-	eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
+	eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
 	n.append(t, decisions(30, 40)...)
-	eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
-	once(t, agg.Aggregator, append(numbers(0, 40), numbers(100, 105)...))
+	eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
+
+	checkStoredOnce(t, agg.Aggregator, append(numbers(0, 40), numbers(100, 105)...))
 	if r := prove(t, agg); !r.OK() {
-		t.Errorf("%+v", r.Findings())
+		t.Errorf("verification failed with the findings %+v", r.Findings())
 	}
 }
 
-// bodies are those of the first records in a spool, whose first segment holds them.
-func bodies(t *testing.T, dir string, count int) (all [][]byte) {
+// spooledBodies returns the bodies of the first count records in a spool. They must all be in its first
+// segment.
+func spooledBodies(t *testing.T, dir string, count int) (all [][]byte) {
 	t.Helper()
 	files, err := filepath.Glob(filepath.Join(dir, "*.segment"))
 	if err != nil || len(files) == 0 {
-		t.Fatalf("segments: %v, %v", files, err)
+		t.Fatalf("segment files = %v, error %v; want at least one file", files, err)
 	}
 	data, err := os.ReadFile(files[0])
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for r := audit.NewFrameReader(bytes.NewReader(data)); len(all) < count; {
 		f, err := r.Next()
 		if err != nil {

@@ -19,7 +19,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit/collect"
 )
 
-// receiver remembers what it was sent.
+// receiver is a fake export destination that records the entries it receives.
 type receiver struct {
 	mu      sync.Mutex
 	failing bool
@@ -50,7 +50,7 @@ func (r *receiver) attempts() int {
 	return r.calls
 }
 
-// paths are those of the decisions of a node that were taken, in their order.
+// paths returns the paths of the node's decision records, in the order in which they were received.
 func (r *receiver) paths(node string) (all []string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -62,18 +62,19 @@ func (r *receiver) paths(node string) (all []string) {
 	return all
 }
 
-// export runs an exporter until stop.
+// export runs an exporter until stop is called or the test ends.
 func export(t *testing.T, a *collect.Aggregator, send func(context.Context, []collect.Entry) error) (stop func()) {
 	t.Helper()
 	e, err := a.NewExporter("siem", send)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	ctx, cancel := context.WithCancel(context.Background())
 	var running sync.WaitGroup
 	running.Go(func() {
 		if err := e.Run(ctx); !errors.Is(err, context.Canceled) {
-			t.Errorf("the exporter ended: %v", err)
+			t.Errorf("exporter stopped with error %v, want context.Canceled", err)
 		}
 	})
 	stop = func() { cancel(); running.Wait() }
@@ -81,50 +82,54 @@ func export(t *testing.T, a *collect.Aggregator, send func(context.Context, []co
 	return stop
 }
 
-func TestExportGoesOnAfterTheReceiverFailed(t *testing.T) {
+func TestExportResumesAfterReceiverFailure(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	agg := serve(t, dir)
-	var running atomic.Pointer[server] // shippers ask for it while it is replaced
+	var running atomic.Pointer[server] // atomic, because the shippers read it while the test replaces the aggregator
 	running.Store(agg)
 	current, spool := running.Load, t.TempDir()
 	n1, n2 := start(t, "n1", spool, current), start(t, "n2", t.TempDir(), current)
 	n1.append(t, decisions(0, 1200)...)
+
 	r := &receiver{failing: true}
 	stop := export(t, agg.Aggregator, r.send)
-	eventually(t, "two attempts", func() bool { return r.attempts() >= 2 })
+	eventually(t, "the exporter has made two attempts", func() bool { return r.attempts() >= 2 })
 	n2.append(t, decisions(0, 10)...)
-	eventually(t, "all acknowledged meanwhile", func() bool { return n1.Depth()+n2.Depth() == 0 })
-	r.fail(false)
-	eventually(t, "all of n2", func() bool { return slices.Equal(r.paths("n2"), numbers(0, 10)) })
-	eventually(t, "all of n1", func() bool { return slices.Equal(r.paths("n1"), numbers(0, 1200)) })
+	eventually(t, "all records are acknowledged although the export fails", func() bool { return n1.Depth()+n2.Depth() == 0 })
 
-	// A new process of the node begins a new run; the exporter goes on where it was.
+	r.fail(false)
+	eventually(t, "all records of n2 are exported", func() bool { return slices.Equal(r.paths("n2"), numbers(0, 10)) })
+	eventually(t, "all records of n1 are exported", func() bool { return slices.Equal(r.paths("n1"), numbers(0, 1200)) })
+
+	// A restarted node begins a new run, and a restarted exporter resumes where it stopped.
 	stop()
 	n1.stop()
 	n1 = start(t, "n1", spool, current)
 	n1.append(t, decisions(1200, 1300)...)
-	eventually(t, "all acknowledged", func() bool { return n1.Depth() == 0 })
+	eventually(t, "all records are acknowledged", func() bool { return n1.Depth() == 0 })
+
 	agg.stop()
 	agg = serve(t, dir)
 	running.Store(agg)
 	export(t, agg.Aggregator, r.send)
 	n1.append(t, decisions(1300, 1310)...)
-	eventually(t, "all of n1, each once", func() bool { return slices.Equal(r.paths("n1"), numbers(0, 1310)) })
+	eventually(t, "every record of n1 is exported exactly once", func() bool { return slices.Equal(r.paths("n1"), numbers(0, 1310)) })
 	if got := r.paths("n2"); !slices.Equal(got, numbers(0, 10)) {
-		t.Errorf("n2: %v", got)
+		t.Errorf("exported paths of n2 = %v, want 0 to 9, each once", got)
 	}
 }
 
-// The aggregator's disk is copied while the receiver holds a batch that it has not acknowledged yet: this is
-// what a killed process leaves.
-func TestAKilledAggregatorExportsEveryRecord(t *testing.T) {
+// The test simulates a killed process by copying the aggregator's directory while the receiver holds a
+// batch that it has not yet acknowledged.
+func TestExportLosesNoRecordsWhenAggregatorIsKilled(t *testing.T) {
 	t.Parallel()
 	dir, killed := t.TempDir(), t.TempDir()
 	agg := serve(t, dir)
 	n := start(t, "n1", t.TempDir(), func() *server { return agg })
 	n.append(t, decisions(0, 1200)...)
-	eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
+	eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
+
 	var before receiver
 	over := make(chan struct{})
 	export(t, agg.Aggregator, func(ctx context.Context, entries []collect.Entry) error {
@@ -138,22 +143,25 @@ func TestAKilledAggregatorExportsEveryRecord(t *testing.T) {
 		}
 		return err
 	})
+
 	<-over
 	var after receiver
 	export(t, open(t, killed), after.send)
-	eventually(t, "the last record", func() bool { return slices.Contains(after.paths("n1"), "1199") })
+	eventually(t, "the last record is exported", func() bool { return slices.Contains(after.paths("n1"), "1199") })
+
 	first, second := before.paths("n1"), after.paths("n1")
 	if len(first) == 0 || len(second) == 1200 || !slices.Contains(second, first[len(first)-1]) {
-		t.Errorf("%d records before and %d after: want the unacknowledged batch again, and no older one",
+		t.Errorf("exported %d records before the kill and %d after, want the unacknowledged batch resent but no older batch",
 			len(first), len(second))
 	}
 	if all := slices.Compact(slices.Sorted(slices.Values(append(first, second...)))); len(all) != 1200 {
-		t.Errorf("%d different records, want 1200", len(all))
+		t.Errorf("distinct exported records = %d, want 1200", len(all))
 	}
 }
 
-// A hostile node writes records of 64 KiB. 500 of them, in the format of a receiver, would take gigabytes.
-func TestExportLimitsTheSizeOfABatch(t *testing.T) {
+// A hostile node can write records of 64 KiB. A batch of 500 such records would take gigabytes in a
+// receiver's format.
+func TestExportLimitsBatchSize(t *testing.T) {
 	t.Parallel()
 	agg := serve(t, t.TempDir())
 	n := start(t, "n1", t.TempDir(), func() *server { return agg })
@@ -162,8 +170,10 @@ func TestExportLimitsTheSizeOfABatch(t *testing.T) {
 		records[i].Path = strings.Repeat("p", 2048)
 		records[i].Policies = slices.Repeat([]string{strings.Repeat("q", 64)}, 16)
 	}
+
 	n.append(t, records...)
-	eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
+	eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
+
 	var sent, largest atomic.Int64
 	export(t, agg.Aggregator, func(_ context.Context, entries []collect.Entry) error {
 		size := 0
@@ -174,9 +184,10 @@ func TestExportLimitsTheSizeOfABatch(t *testing.T) {
 		sent.Add(int64(len(entries)))
 		return nil
 	})
-	eventually(t, "all are sent", func() bool { return sent.Load() == 491 }) // with the record that begins the run
+
+	eventually(t, "all records are exported", func() bool { return sent.Load() == 491 }) // includes the run's start record
 	if got := largest.Load(); got > 1<<20+audit.MaxBody {
-		t.Errorf("a batch has %d bytes", got)
+		t.Errorf("largest batch = %d bytes, want at most 1 MiB plus one record", got)
 	}
 }
 
@@ -186,7 +197,7 @@ func TestExportMetrics(t *testing.T) {
 	agg := serve(t, dir)
 	n := start(t, "n1", t.TempDir(), func() *server { return agg })
 	n.append(t, decisions(0, 700)...)
-	eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
+	eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
 	n.stop()
 	agg.stop()
 
@@ -208,22 +219,25 @@ func TestExportMetrics(t *testing.T) {
 				got["iapmesh_audit_export_waiting_records"] == waiting
 		}
 	}
-	eventually(t, "all wait", counts(0, 701)) // with the record that begins the run
+
+	eventually(t, "all wait", counts(0, 701)) // includes the run's start record
 	r.fail(false)
 	eventually(t, "all are sent", counts(701, 0))
 }
 
-func TestExportPassesADamagedPlace(t *testing.T) {
+func TestExportContinuesPastDamagedFrame(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	agg := serve(t, dir)
 	n := start(t, "n1", t.TempDir(), func() *server { return agg })
 	n.append(t, decisions(0, 10)...)
-	eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
+	eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
+
 	files, err := filepath.Glob(filepath.Join(dir, "n1", "*", "*.segment"))
 	if err != nil || len(files) != 1 {
-		t.Fatalf("%v, %v", files, err)
+		t.Fatalf("segment files = %v, error %v; want exactly one file", files, err)
 	}
+
 	data, err := os.ReadFile(files[0])
 	if err != nil {
 		t.Fatal(err)
@@ -236,21 +250,23 @@ func TestExportPassesADamagedPlace(t *testing.T) {
 	if _, err := f.WriteAt([]byte{^data[len(data)-1]}, int64(len(data)-1)); err != nil {
 		t.Fatal(err)
 	}
+
 	var r receiver
 	export(t, agg.Aggregator, r.send)
-	eventually(t, "what is before it", func() bool { return slices.Equal(r.paths("n1"), numbers(0, 10)) })
+	eventually(t, "the records before the damage are exported", func() bool { return slices.Equal(r.paths("n1"), numbers(0, 10)) })
 	n.append(t, decisions(10, 20)...)
-	eventually(t, "what is after it", func() bool { return slices.Equal(r.paths("n1"), numbers(0, 20)) })
+	eventually(t, "the records after the damage are exported", func() bool { return slices.Equal(r.paths("n1"), numbers(0, 20)) })
 }
 
-func TestARecordThatAReceiverRefusesDoesNotStopTheOthers(t *testing.T) {
+func TestExportSkipsRecordsThatReceiverRejects(t *testing.T) {
 	t.Parallel()
 	agg := serve(t, t.TempDir())
 	n := start(t, "n1", t.TempDir(), func() *server { return agg })
 	n.append(t, decisions(0, 20)...)
-	eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
+	eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
+
 	var r receiver
-	var broken atomic.Bool // it refuses everything
+	var broken atomic.Bool // while true, the receiver rejects every batch
 	broken.Store(true)
 	export(t, agg.Aggregator, func(ctx context.Context, entries []collect.Entry) error {
 		bad := func(e collect.Entry) bool {
@@ -264,29 +280,32 @@ func TestARecordThatAReceiverRefusesDoesNotStopTheOthers(t *testing.T) {
 		}
 		return r.send(ctx, entries)
 	})
-	eventually(t, "some attempts", func() bool { return r.attempts() > 10 })
+
+	eventually(t, "the exporter has made more than 10 attempts", func() bool { return r.attempts() > 10 })
 	broken.Store(false)
 	taken := func() []string { return slices.Compact(slices.Sorted(slices.Values(r.paths("n1")))) }
 	want := slices.DeleteFunc(numbers(0, 20), func(path string) bool { return path == "0" || path == "13" })
 	slices.Sort(want)
-	eventually(t, "all others", func() bool { return slices.Equal(taken(), want) })
-	n.append(t, decisions(20, 21)...) // alone in its batch
-	eventually(t, "it is acknowledged", func() bool { return n.Depth() == 0 })
+	eventually(t, "all records except the rejected ones are exported", func() bool { return slices.Equal(taken(), want) })
+
+	n.append(t, decisions(20, 21)...) // a rejected record that is alone in its batch
+	eventually(t, "record 20 is acknowledged", func() bool { return n.Depth() == 0 })
 	n.append(t, decisions(21, 22)...)
-	eventually(t, "the one after it", func() bool { return slices.Contains(taken(), "21") })
+	eventually(t, "the record after the rejected one is exported", func() bool { return slices.Contains(taken(), "21") })
 }
 
-// Loki answers 400 to a batch with an old record, and a first export begins with the oldest:
-// https://grafana.com/docs/loki/latest/operations/request-validation-rate-limits/
-func TestExportPassesRecordsThatAreTooOldForTheReceiver(t *testing.T) {
+// Loki responds with 400 to a batch that contains an old record, and a first export starts with the oldest
+// records. See https://grafana.com/docs/loki/latest/operations/request-validation-rate-limits/
+func TestExportSkipsRecordsTooOldForReceiver(t *testing.T) {
 	t.Parallel()
 	agg := serve(t, t.TempDir())
 	n := start(t, "n1", t.TempDir(), func() *server { return agg })
+
 	var r receiver
-	var oldest, refusals atomic.Int64 // the path of the oldest record that it takes
+	var oldest, refusals atomic.Int64 // oldest is the path of the oldest record that the receiver accepts
 	stores := func(from, to int) {
 		n.append(t, decisions(from, to)...)
-		eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
+		eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
 	}
 	hasAll := func(from, to int) func() bool {
 		return func() bool {
@@ -294,6 +313,7 @@ func TestExportPassesRecordsThatAreTooOldForTheReceiver(t *testing.T) {
 			return !slices.ContainsFunc(numbers(from, to), func(p string) bool { return !slices.Contains(taken, p) })
 		}
 	}
+
 	oldest.Store(1100)
 	stores(0, 2000)
 	export(t, agg.Aggregator, func(ctx context.Context, entries []collect.Entry) error {
@@ -305,16 +325,17 @@ func TestExportPassesRecordsThatAreTooOldForTheReceiver(t *testing.T) {
 		}
 		return r.send(ctx, entries)
 	})
+
 	eventually(t, "all newer records", hasAll(1100, 2000))
 	if first := r.paths("n1")[0]; first == "1999" {
-		t.Error("the newest record came first: the receiver may refuse older ones from then on")
+		t.Error("the newest record was exported first, want an older one: the receiver may reject older records after it")
 	}
 
-	// All that is stored is too old now, also what the receiver has taken before.
+	// Now all stored records are too old, including the ones that the receiver has already accepted.
 	oldest.Store(2010)
 	before := refusals.Load()
 	stores(2000, 2010)
-	eventually(t, "some attempts", func() bool { return refusals.Load() > before+6 })
+	eventually(t, "the receiver has rejected several more batches", func() bool { return refusals.Load() > before+6 })
 	stores(2010, 2020)
 	eventually(t, "the records that came later", hasAll(2010, 2020))
 }

@@ -35,8 +35,9 @@ func (s responseStream) Send(r *iapmeshv1.QueryResponse) error {
 	return nil
 }
 
-// searchWithGaps returns the records of a query, and the codes of what it could not cover.
-func searchWithGaps(t *testing.T, a *archiving, req *query) (records []audit.Record, gaps string) {
+// searchWithGaps returns the records that a query finds, and the codes of the coverage gaps that it
+// reports.
+func searchWithGaps(t *testing.T, a *archiveFixture, req *query) (records []audit.Record, gaps string) {
 	t.Helper()
 	req = proto.CloneOf(req)
 	limited := req.Limit > 0
@@ -58,12 +59,14 @@ func searchWithGaps(t *testing.T, a *archiving, req *query) (records []audit.Rec
 		reports = append(reports, strings.Join(codes, " "))
 	}})
 	if err != nil || len(reports) != 1 || !limited && matches != uint64(len(records)) {
-		t.Fatalf("%v: %d records, %d matches, reports %q: %v", req, len(records), matches, reports, err)
+		t.Fatalf("Query(%v): %d records, %d matches, coverage reports %q, error %v; want one report and, without a limit, a match for each record",
+			req, len(records), matches, reports, err)
 	}
 	return records, reports[0]
 }
 
-// namedLog is a node's log. Each record has a name in its trace ID, which no filter reads.
+// namedLog is a node's audit log in which each record has a name. The name is in the trace ID, which no
+// filter reads.
 type namedLog struct {
 	writtenRun
 	begin time.Time
@@ -81,7 +84,7 @@ func (l *namedLog) add(name string, r audit.Record) audit.ID {
 	return audit.ID{Node: l.node, Run: l.run.String(), Seq: uint64(len(l.bodies) - 1)}
 }
 
-// action adds a record of a control node. details are pairs of names and values.
+// action adds a record of an action on a control node. details holds alternating keys and values.
 func (l *namedLog) action(name string, kind audit.Kind, by string, details ...string) {
 	r := audit.Record{Kind: kind, Actor: audit.Actor{Subject: by}}
 	for pair := range slices.Chunk(details, 2) {
@@ -97,7 +100,8 @@ func (l *namedLog) pad(records int) {
 	}
 }
 
-// longRequest adds the two records that release 0.6 wrote for a long request, with others between them.
+// longRequest adds the decision and outcome records that release 0.6 wrote for a long request, separated by
+// the given number of padding records.
 func (l *namedLog) longRequest(name string, who audit.Actor, source string, between int) {
 	id := l.add(name, audit.Record{Kind: audit.KindDecision, Decision: audit.Allow, RequestID: name,
 		Route: "wiki", Path: "/" + name, SourceIP: source, Actor: who})
@@ -106,9 +110,9 @@ func (l *namedLog) longRequest(name string, who audit.Actor, source string, betw
 		Status: 200, BytesOut: 20 << 20})
 }
 
-func newFactsAggregator(t *testing.T) *archiving {
+func newFactsAggregator(t *testing.T) *archiveFixture {
 	t.Helper()
-	return newArchiving(t, func(c *collect.Config) {
+	return newArchiveFixture(t, func(c *collect.Config) {
 		c.Writer = func(node string) *audit.Writer {
 			return &audit.Writer{Node: node, Control: node == "n1", Proxy: node == "n2"}
 		}
@@ -121,7 +125,7 @@ type answerCase struct {
 }
 
 // checkAnswers sends the logs, and runs the queries before the records are indexed and after they are packed.
-func checkAnswers(t *testing.T, a *archiving, logs []*namedLog, cases []answerCase) {
+func checkAnswers(t *testing.T, a *archiveFixture, logs []*namedLog, cases []answerCase) {
 	t.Helper()
 	for _, l := range logs {
 		l.send(t, a.Aggregator, 0, len(l.bodies))
@@ -151,14 +155,14 @@ func checkAnswers(t *testing.T, a *archiving, logs []*namedLog, cases []answerCa
 	check("packed")
 
 	if result := must.Get(a.CheckIndex(t.Context(), nil)); result.Checked == 0 || len(result.Wrong) > 0 {
-		t.Errorf("index check: %+v", result)
+		t.Errorf("CheckIndex = %+v, want some files checked and none wrong", result)
 	}
 }
 
 var anaActor = audit.Actor{Subject: "okta/1", Email: "Ana@example.com", SessionID: "SESSION1A",
 	MintingProvisioningKey: "k1"}
 
-func TestSearchesFindFactsInDetails(t *testing.T) {
+func TestSearchMatchesValuesInRecordDetails(t *testing.T) {
 	t.Parallel()
 	const serviceKey = "5xq3k2m7a4vbn6cd"
 	control, proxy := newNamedLog("n1"), newNamedLog("n2")
@@ -230,7 +234,7 @@ func TestSearchesFindFactsInDetails(t *testing.T) {
 	}
 }
 
-func TestOldOutcomesAreJoinedOrReported(t *testing.T) {
+func TestSearchJoinsOldOutcomesToDecisionsOrReportsGap(t *testing.T) {
 	t.Parallel()
 	proxy := newNamedLog("n2")
 	proxy.longRequest("near", anaActor, "10.0.0.1", 0)
@@ -252,7 +256,7 @@ func TestOldOutcomesAreJoinedOrReported(t *testing.T) {
 	})
 }
 
-func TestSearchesReportFactsThatRecordsLack(t *testing.T) {
+func TestSearchReportsGapsForIncompleteRecords(t *testing.T) {
 	t.Parallel()
 	control := newNamedLog("n1")
 	control.action("session", audit.KindRevocation, "admin/o", "action", "revoke.session", "value", "SESSION1A")
@@ -269,7 +273,7 @@ func TestSearchesReportFactsThatRecordsLack(t *testing.T) {
 	})
 }
 
-func TestSearchForAServiceReportsOldRefusedTokens(t *testing.T) {
+func TestSearchByServiceReportsGapForOldRejectedTokens(t *testing.T) {
 	t.Parallel()
 	proxy := newNamedLog("n2")
 	proxy.add("token", audit.Record{Kind: audit.KindDecision, Decision: audit.Deny, Status: 401,
@@ -284,7 +288,7 @@ func TestSearchForAServiceReportsOldRefusedTokens(t *testing.T) {
 	})
 }
 
-func TestFollowReportsANewGap(t *testing.T) {
+func TestFollowQueryReportsNewCoverageGap(t *testing.T) {
 	t.Parallel()
 	a, proxy := newFactsAggregator(t), newNamedLog("n2")
 	proxy.longRequest("big", anaActor, "10.0.0.1", 0)
@@ -294,9 +298,9 @@ func TestFollowReportsANewGap(t *testing.T) {
 
 	var gaps []int
 	req := &query{User: "okta/1", Follow: true, ReportCoverage: true}
-	_ = a.Query(req, responseStream{ctx: ctx, each: func(r *iapmeshv1.QueryResponse) { // ends by cancel
+	_ = a.Query(req, responseStream{ctx: ctx, each: func(r *iapmeshv1.QueryResponse) { // returns once the callback cancels ctx
 		if r.FilterVersion != auditfacts.FilterVersion {
-			t.Errorf("filter version %d", r.FilterVersion)
+			t.Errorf("filter version = %d, want auditfacts.FilterVersion", r.FilterVersion)
 		}
 		if r.Coverage == nil {
 			return
@@ -315,7 +319,7 @@ func TestFollowReportsANewGap(t *testing.T) {
 	}
 }
 
-func TestQueryRefusesAnEmptyKey(t *testing.T) {
+func TestQueryRejectsEmptyProvisioningKey(t *testing.T) {
 	t.Parallel()
 	err := newFactsAggregator(t).Query(&query{ProvisioningKeys: []string{"k1", ""}}, &countingStream{})
 	if !fault.Is(fault.FromStatus(err), fault.Invalid) {
@@ -323,7 +327,7 @@ func TestQueryRefusesAnEmptyKey(t *testing.T) {
 	}
 }
 
-func TestLimitedAnswerReportsOnlyTheGapsInItsPeriod(t *testing.T) {
+func TestLimitedQueryReportsOnlyGapsInReturnedPeriod(t *testing.T) {
 	t.Parallel()
 	proxy := newNamedLog("n2")
 	oldCount := audit.Record{Kind: audit.KindRefusals, Refusals: &audit.Span{Count: 9, Reason: "invalid_token"}}

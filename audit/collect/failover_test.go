@@ -17,20 +17,20 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// sick is an aggregator that does not do its work: answer decides on each message.
-type sick struct {
+// faultyAggregator is a fake aggregator client. Its answer function decides the response to each message.
+type faultyAggregator struct {
 	answer func(n int, m *iapmeshv1.ShipRequest) (*iapmeshv1.ShipResponse, error)
 }
 
-func (s sick) Ship(
+func (s faultyAggregator) Ship(
 	ctx context.Context, _ ...grpc.CallOption,
 ) (iapmeshv1.AuditIngestService_ShipClient, error) {
-	return &sickStream{sick: s, ctx: ctx, out: make(chan *iapmeshv1.ShipResponse, 1),
+	return &faultyStream{faultyAggregator: s, ctx: ctx, out: make(chan *iapmeshv1.ShipResponse, 1),
 		failed: make(chan error, 1)}, nil
 }
 
-type sickStream struct {
-	sick
+type faultyStream struct {
+	faultyAggregator
 	grpc.ClientStream
 	ctx    context.Context
 	out    chan *iapmeshv1.ShipResponse
@@ -38,10 +38,10 @@ type sickStream struct {
 	n      int
 }
 
-func (s *sickStream) CloseSend() error             { return nil }
-func (s *sickStream) Header() (metadata.MD, error) { return nil, nil }
+func (s *faultyStream) CloseSend() error             { return nil }
+func (s *faultyStream) Header() (metadata.MD, error) { return nil, nil }
 
-func (s *sickStream) Send(m *iapmeshv1.ShipRequest) error {
+func (s *faultyStream) Send(m *iapmeshv1.ShipRequest) error {
 	s.n++
 	answer, err := s.answer(s.n, m)
 	if err != nil {
@@ -50,13 +50,14 @@ func (s *sickStream) Send(m *iapmeshv1.ShipRequest) error {
 		default:
 		}
 	}
+
 	if answer != nil {
 		s.out <- answer
 	}
 	return nil
 }
 
-func (s *sickStream) Recv() (*iapmeshv1.ShipResponse, error) {
+func (s *faultyStream) Recv() (*iapmeshv1.ShipResponse, error) {
 	select {
 	case m := <-s.out:
 		return m, nil
@@ -67,32 +68,32 @@ func (s *sickStream) Recv() (*iapmeshv1.ShipResponse, error) {
 	}
 }
 
-func joinResponse(n int) *iapmeshv1.ShipResponse {
+func welcomeOnFirstMessage(n int) *iapmeshv1.ShipResponse {
 	if n > 1 {
 		return nil
 	}
 	return &iapmeshv1.ShipResponse{Message: &iapmeshv1.ShipResponse_Welcome{Welcome: &iapmeshv1.ShipWelcome{}}}
 }
 
-func TestASickAggregatorIsLeftForAHealthyOne(t *testing.T) {
+func TestShipperFailsOverToHealthyAggregator(t *testing.T) {
 	t.Parallel()
 	for name, connect := range map[string]func() (iapmeshv1.AuditIngestServiceClient, error){
 		"dead": func() (iapmeshv1.AuditIngestServiceClient, error) { return nil, errors.New("connection refused") },
 		"hangs": func() (iapmeshv1.AuditIngestServiceClient, error) {
-			return sick{func(int, *iapmeshv1.ShipRequest) (*iapmeshv1.ShipResponse, error) { return nil, nil }}, nil
+			return faultyAggregator{func(int, *iapmeshv1.ShipRequest) (*iapmeshv1.ShipResponse, error) { return nil, nil }}, nil
 		},
 		"never acknowledges": func() (iapmeshv1.AuditIngestServiceClient, error) {
-			return sick{func(n int,
+			return faultyAggregator{func(n int,
 				_ *iapmeshv1.ShipRequest) (*iapmeshv1.ShipResponse, error) {
-				return joinResponse(n), nil
+				return welcomeOnFirstMessage(n), nil
 			}}, nil
 		},
 		"cannot write": func() (iapmeshv1.AuditIngestServiceClient, error) {
-			return sick{func(n int, m *iapmeshv1.ShipRequest) (*iapmeshv1.ShipResponse, error) {
+			return faultyAggregator{func(n int, m *iapmeshv1.ShipRequest) (*iapmeshv1.ShipResponse, error) {
 				if m.GetCheckpoint() != nil {
 					return nil, status.Error(codes.Unavailable, "no space left on device")
 				}
-				return joinResponse(n), nil
+				return welcomeOnFirstMessage(n), nil
 			}}, nil
 		},
 	} {
@@ -110,18 +111,19 @@ func TestASickAggregatorIsLeftForAHealthyOne(t *testing.T) {
 					return client, func() {}, err
 				},
 			})
+
 			n.append(t, decisions(0, 100)...)
-			eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
+			eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
 			if got := paths(t, far.Aggregator, collect.Filter{}); !slices.Equal(got, numbers(0, 100)) {
-				t.Errorf("%d decisions at the healthy one", len(got))
+				t.Errorf("decisions on the healthy aggregator = %d, want 100 in order", len(got))
 			}
 		})
 	}
 }
 
-// The near aggregator fails, is tried again ever less often, and gets what comes once it works: no record is
-// stored by both.
-func TestANodeReturnsToTheNearAggregator(t *testing.T) {
+// The shipper retries the failed near aggregator with increasing backoff, and sends it new records once it
+// recovers. No record is stored by both aggregators.
+func TestShipperFailsBackToNearAggregator(t *testing.T) {
 	t.Parallel()
 	near, far := serve(t, t.TempDir()), serve(t, t.TempDir())
 	var clock, tries atomic.Int64
@@ -140,49 +142,56 @@ func TestANodeReturnsToTheNearAggregator(t *testing.T) {
 			return near.client("n1")
 		},
 	})
+
 	sent := 0
 	send := func() {
 		t.Helper()
 		n.append(t, decisions(sent, sent+10)...)
 		sent += 10
-		eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
+		eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
 	}
+
 	send()
 	if len(n.shipper.Failing()) != 0 {
-		t.Error("a short failure is reported")
+		t.Error("Failing() lists an aggregator after one brief failure, want none")
 	}
+
 	clock.Add(10)
-	eventually(t, "the near one is tried again", func() bool { return tries.Load() == 2 })
+	eventually(t, "the shipper has retried the near aggregator", func() bool { return tries.Load() == 2 })
 	send()
 	clock.Add(10)
 	send()
 	send()
 	if got := tries.Load(); got != 2 {
-		t.Errorf("tried %d times within 20 s: the second failure has to count for more than the first", got)
+		t.Errorf("connection attempts within 20 s = %d, want 2: the backoff must grow after the second failure", got)
 	}
+
 	if f := n.shipper.Failing(); len(f) != 1 || f[0].Name != "near" {
-		t.Errorf("failing: %+v", f)
+		t.Errorf("Failing() = %+v, want only the near aggregator", f)
 	}
+
 	repaired.Store(true)
 	clock.Add(10)
-	eventually(t, "the near one is tried again", func() bool { return tries.Load() == 3 })
+	eventually(t, "the shipper has retried the repaired near aggregator", func() bool { return tries.Load() == 3 })
 	atFar := paths(t, far.Aggregator, collect.Filter{})
 	send()
 	send()
 	if f := n.shipper.Failing(); len(f) != 0 {
-		t.Errorf("failing after the repair: %+v", f)
+		t.Errorf("Failing() after the repair = %+v, want none", f)
 	}
+
 	if got := append(atFar, paths(t, near.Aggregator, collect.Filter{})...); !slices.Equal(got,
 		numbers(0, sent)) {
-		t.Errorf("stored by the far one, then by the near one: %v", got)
+		t.Errorf("paths on the far aggregator, then on the near one = %v, want each record once and in order", got)
 	}
 	if r := prove(t, near, far); len(r.Findings()) != 0 {
-		t.Errorf("%+v", r)
+		t.Errorf("verification of both aggregators = %+v, want no findings", r)
 	}
 }
 
-// The node is back at the near aggregator, so it has no other reason to try the far one.
-func TestTheSecondChoiceFailsOnlyUntilItStoresRecordsAgain(t *testing.T) {
+// Once the node is back on the near aggregator, it has no other reason to contact the far one. It must
+// still notice when the far aggregator recovers.
+func TestFallbackAggregatorIsReportedFailingUntilItStoresRecords(t *testing.T) {
 	t.Parallel()
 	near, far := serve(t, t.TempDir()), serve(t, t.TempDir())
 	var clock atomic.Int64
@@ -200,14 +209,15 @@ func TestTheSecondChoiceFailsOnlyUntilItStoresRecordsAgain(t *testing.T) {
 			case farStores.Load():
 				return far.client("n1")
 			}
-			return sick{func(n int, m *iapmeshv1.ShipRequest) (*iapmeshv1.ShipResponse, error) {
+			return faultyAggregator{func(n int, m *iapmeshv1.ShipRequest) (*iapmeshv1.ShipResponse, error) {
 				if m.GetCheckpoint() != nil {
 					return nil, status.Error(codes.Unavailable, "no space left on device")
 				}
-				return joinResponse(n), nil
+				return welcomeOnFirstMessage(n), nil
 			}}, func() {}, nil
 		},
 	})
+
 	awaitFailing := func(want string) {
 		t.Helper()
 		eventually(t, "failing: "+want, func() bool {
@@ -219,6 +229,7 @@ func TestTheSecondChoiceFailsOnlyUntilItStoresRecordsAgain(t *testing.T) {
 			return got == want
 		})
 	}
+
 	awaitFailing("far: connection refused. near: connection refused. ")
 	nearRuns.Store(true)
 	awaitFailing("far: connection refused. ")
@@ -226,6 +237,7 @@ func TestTheSecondChoiceFailsOnlyUntilItStoresRecordsAgain(t *testing.T) {
 	awaitFailing("far: no space left on device. ")
 	farStores.Store(true)
 	awaitFailing("")
+
 	n.append(t, decisions(0, 10)...)
-	eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
+	eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
 }

@@ -47,7 +47,7 @@ func derivedID(name string) string { return keyring.NodeID(audit.SignWith(key(na
 type fixedLog struct {
 	node, signer, countersigner string
 	record                      audit.Record
-	altered                     bool // after it was signed
+	altered                     bool // the record is modified after it was signed
 }
 
 func (s *fixedStore) add(t *testing.T, l fixedLog, run audit.Run, at time.Time) {
@@ -75,7 +75,7 @@ func (s *fixedStore) add(t *testing.T, l fixedLog, run audit.Run, at time.Time) 
 		&iapmeshv1.FetchResponse{Node: id, Run: run.String(), Part: &iapmeshv1.FetchResponse_Checkpoint{Checkpoint: signed}})
 }
 
-func TestLogsOfForgottenNodes(t *testing.T) {
+func TestVerifyLogsOfNodesNoLongerInState(t *testing.T) {
 	t.Parallel()
 	wrote := func(node string, r audit.Record) fixedLog { return fixedLog{node, node, "agg", r, false} }
 	admits := func(by, node, roles string) fixedLog {
@@ -95,7 +95,7 @@ func TestLogsOfForgottenNodes(t *testing.T) {
 	for name, tc := range map[string]struct {
 		logs        []fixedLog
 		controlLost bool
-		want        string // in the error; empty: it verifies
+		want        string // expected part of the error; empty if verification succeeds
 	}{
 		"untouched":                 {logs: []fixedLog{join, served}},
 		"by a forgotten leader":     {logs: []fixedLog{admits("ctl", "c2", "control"), admits("c2", "px", "proxy"), served}},
@@ -132,7 +132,7 @@ func TestLogsOfForgottenNodes(t *testing.T) {
 
 			p := check.Prove(t.Context())
 			if p.OK != (tc.want == "") || !p.OK && !strings.Contains(p.Err.Error(), tc.want) {
-				t.Fatalf("%v, want %q: %+v", p.Err, tc.want, p.Runs)
+				t.Fatalf("Prove: got error %v, want %q; runs: %+v", p.Err, tc.want, p.Runs)
 			}
 
 			for _, req := range p.AcceptRequests("restored") {
@@ -140,7 +140,8 @@ func TestLogsOfForgottenNodes(t *testing.T) {
 			}
 			for range 2 { // the second check continues from bookmarks
 				if p := check.Prove(t.Context()); p.OK == (tc.want == tampered) {
-					t.Errorf("after every acceptance: %v: %+v", p.Err, p.Runs)
+					t.Errorf("Prove after accepting all losses: got error %v, want a failure only for tampering; runs: %+v",
+						p.Err, p.Runs)
 				}
 			}
 		})

@@ -24,10 +24,10 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// patience bounds every wait; a test that works never reaches it.
+// patience is the timeout for every wait. A passing test never reaches it.
 const patience = 2 * time.Minute
 
-// key is the key of a node or an aggregator, by its name.
+// key derives the private key of a node or an aggregator from its name.
 func key(name string) ed25519.PrivateKey {
 	seed := make([]byte, ed25519.SeedSize)
 	copy(seed, name)
@@ -46,7 +46,7 @@ func verifier() *audit.Verifier {
 	return &audit.Verifier{NodeKey: public, Aggregators: map[string]ed25519.PublicKey{"agg": agg}}
 }
 
-// prove fetches what aggregators hold, and proves it as one audit log.
+// prove fetches the records of all given aggregators, and verifies them as one audit log.
 func prove(t testing.TB, aggregators ...*server) audit.Report {
 	t.Helper()
 	var answers []collect.Answer
@@ -57,6 +57,7 @@ func prove(t testing.TB, aggregators ...*server) audit.Report {
 		}
 		answers = append(answers, collect.Answer{Aggregator: fmt.Sprint("agg-", i), Recv: fetch.Recv})
 	}
+
 	report, errs := collect.VerifyTogether(answers, verifier())
 	if err := errors.Join(errs...); err != nil {
 		t.Fatal(err)
@@ -64,7 +65,7 @@ func prove(t testing.TB, aggregators ...*server) audit.Report {
 	return report
 }
 
-// open opens an aggregator whose callers name themselves in metadata: TLS is not what is tested here.
+// open opens an aggregator that identifies callers by gRPC metadata, because these tests do not cover TLS.
 func open(t testing.TB, dir string) *collect.Aggregator {
 	t.Helper()
 	return openWith(t, dir, nil)
@@ -72,18 +73,18 @@ func open(t testing.TB, dir string) *collect.Aggregator {
 
 func openWith(t testing.TB, dir string, metrics prometheus.Registerer) *collect.Aggregator {
 	t.Helper()
-	return openKeeping(t, dir, metrics, retention{})
+	return openWithRetention(t, dir, metrics, retention{})
 }
 
-// retention is what an aggregator keeps, and its clock.
+// retention holds an aggregator's retention limits and its clock.
 type retention struct {
 	keep  time.Duration
 	bytes int64
 	now   func() time.Time
 }
 
-// openKeeping is openWith for an aggregator that deletes old records.
-func openKeeping(t testing.TB, dir string, metrics prometheus.Registerer, r retention) *collect.Aggregator {
+// openWithRetention is like openWith, but the aggregator deletes old records.
+func openWithRetention(t testing.TB, dir string, metrics prometheus.Registerer, r retention) *collect.Aggregator {
 	t.Helper()
 	a, err := collect.Open(collect.Config{
 		Keep: r.keep, KeepBytes: r.bytes, Now: r.now,
@@ -103,7 +104,7 @@ func openKeeping(t testing.TB, dir string, metrics prometheus.Registerer, r rete
 	return a
 }
 
-// server is an aggregator that listens.
+// server is an aggregator that serves gRPC on an in-memory listener.
 type server struct {
 	*collect.Aggregator
 	listener *bufconn.Listener
@@ -118,15 +119,17 @@ func serve(t testing.TB, dir string) *server {
 func listen(t testing.TB, a *collect.Aggregator) *server {
 	t.Helper()
 	s := &server{Aggregator: a, listener: bufconn.Listen(1 << 20)}
-	g := grpc.NewServer(grpc.WaitForHandlers(true)) // a restart begins when the last stream has ended
+	g := grpc.NewServer(grpc.WaitForHandlers(true)) // so that a restart begins only after the last stream has ended
 	iapmeshv1.RegisterAuditIngestServiceServer(g, s)
 	iapmeshv1.RegisterAuditServiceServer(g, s)
 	iapmeshv1.RegisterAuditIndexServiceServer(g, collect.IndexService{Aggregator: a})
+
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
 		_ = g.Serve(s.listener)
 	}()
+
 	s.stop = sync.OnceFunc(func() {
 		g.Stop()
 		<-done
@@ -156,7 +159,7 @@ func (s *server) connect() (*grpc.ClientConn, error) {
 		}))
 }
 
-// node is a spool and its shipper; current is the server that it ships to.
+// node is the audit side of a node: a spool and its shipper.
 type node struct {
 	*spool.Spool
 	shipper *collect.Shipper
@@ -177,13 +180,13 @@ func shippingTo(node string, current func() *server) collect.ShipperConfig {
 	}
 }
 
-// client is that of a node.
+// client connects to the server as the given node.
 func (s *server) client(node string) (iapmeshv1.AuditIngestServiceClient, func(), error) {
 	conn, err := s.connect()
 	if err != nil {
 		return nil, nil, err
 	}
-	return as{iapmeshv1.NewAuditIngestServiceClient(conn), node}, func() { conn.Close() }, nil
+	return namedClient{iapmeshv1.NewAuditIngestServiceClient(conn), node}, func() { conn.Close() }, nil
 }
 
 func startWith(t testing.TB, name, dir string, cfg collect.ShipperConfig) *node {
@@ -198,31 +201,34 @@ func startWithClock(t testing.TB, name, dir string, cfg collect.ShipperConfig, n
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	cfg.Spool, cfg.MaxBackoff, cfg.Linger = s, 100*time.Millisecond, time.Hour
 	shipper := collect.NewShipper(cfg)
+
 	spooling, endSpool := context.WithCancel(context.Background())
 	shipping, endShipper := context.WithCancel(context.Background())
-	var ground, wire sync.WaitGroup
-	ground.Go(func() { _ = s.Run(spooling) })
-	eventually(t, "segments ahead", func() bool { return s.Bytes() >= 3<<20 })
-	wire.Go(func() { _ = shipper.Run(shipping) })
+	var spoolGroup, shipperGroup sync.WaitGroup
+	spoolGroup.Go(func() { _ = s.Run(spooling) })
+	eventually(t, "the spool has preallocated its segments", func() bool { return s.Bytes() >= 3<<20 })
+	shipperGroup.Go(func() { _ = shipper.Run(shipping) })
+
 	n := &node{Spool: s, shipper: shipper, stop: sync.OnceFunc(func() {
 		endShipper()
-		wire.Wait()
+		shipperGroup.Wait()
 		endSpool()
-		ground.Wait()
+		spoolGroup.Wait()
 	})}
 	t.Cleanup(n.stop)
 	return n
 }
 
-// as is a client that names itself.
-type as struct {
+// namedClient is an ingest client that sends its node name in the gRPC metadata.
+type namedClient struct {
 	iapmeshv1.AuditIngestServiceClient
 	node string
 }
 
-func (c as) Ship(
+func (c namedClient) Ship(
 	ctx context.Context, opts ...grpc.CallOption,
 ) (iapmeshv1.AuditIngestService_ShipClient, error) {
 	return c.AuditIngestServiceClient.Ship(metadata.AppendToOutgoingContext(ctx, "node", c.node), opts...)
@@ -255,7 +261,7 @@ func eventually(t testing.TB, what string, ok func() bool) {
 	waittest.Eventually(t, what, ok)
 }
 
-// paths are those of the decisions that a query finds.
+// paths returns the paths of the decision records that a query finds.
 func paths(t testing.TB, a *collect.Aggregator, f collect.Filter) (all []string) {
 	t.Helper()
 	for e, err := range a.Records(t.Context(), f) {

@@ -23,16 +23,16 @@ import (
 
 const run = audit.Run(0x0192000000000001)
 
-// history is the audit log of a node that says what it likes.
-type history struct {
+// handmadeLog is an audit log with arbitrary record bodies, as a misbehaving node could write it.
+type handmadeLog struct {
 	node   string
 	run    audit.Run
 	tree   *audit.Tree
 	frames []byte
 }
 
-func newHistory(node string, bodies ...string) *history {
-	h := &history{node: node, run: run, tree: audit.NewTree()}
+func newHandmadeLog(node string, bodies ...string) *handmadeLog {
+	h := &handmadeLog{node: node, run: run, tree: audit.NewTree()}
 	for _, b := range bodies {
 		h.frames = audit.AppendFrame(h.frames, audit.Frame{Run: h.run, Seq: h.tree.Size(), Body: []byte(b)})
 		h.tree.Append(audit.LeafHash([]byte(b)))
@@ -40,11 +40,11 @@ func newHistory(node string, bodies ...string) *history {
 	return h
 }
 
-func (h *history) framesMessage() *iapmeshv1.ShipRequest {
+func (h *handmadeLog) framesMessage() *iapmeshv1.ShipRequest {
 	return &iapmeshv1.ShipRequest{Message: &iapmeshv1.ShipRequest_Frames{Frames: &iapmeshv1.ShipFrames{Run: h.run.String(), Frames: h.frames}}}
 }
 
-func (h *history) note(t testing.TB, by string) *iapmeshv1.ShipRequest {
+func (h *handmadeLog) checkpointMessage(t testing.TB, by string) *iapmeshv1.ShipRequest {
 	t.Helper()
 	c := audit.Checkpoint{Mesh: "m", Node: h.node, Run: h.run, Size: h.tree.Size(), Root: h.tree.Root(),
 		Time: time.Unix(1_800_000_000, 0)}
@@ -55,19 +55,20 @@ func (h *history) note(t testing.TB, by string) *iapmeshv1.ShipRequest {
 	return &iapmeshv1.ShipRequest{Message: &iapmeshv1.ShipRequest_Checkpoint{Checkpoint: &iapmeshv1.ShipCheckpoint{Run: h.run.String(), Note: signed}}}
 }
 
-// conversation is a Ship stream without a network: the node's messages in, the aggregator's out.
-type conversation struct {
+// scriptedShipStream is an in-memory Ship stream. The in field holds the node's messages, and the out field
+// collects the aggregator's replies.
+type scriptedShipStream struct {
 	grpc.ServerStream
 	ctx context.Context
 	in  []*iapmeshv1.ShipRequest
 	out []*iapmeshv1.ShipResponse
 
-	before func(left int) // nil, or called before each message in, with how many there are left
+	before func(left int) // if set, called before each incoming message with the number of messages left
 }
 
-func (c *conversation) Context() context.Context { return c.ctx }
+func (c *scriptedShipStream) Context() context.Context { return c.ctx }
 
-func (c *conversation) Recv() (*iapmeshv1.ShipRequest, error) {
+func (c *scriptedShipStream) Recv() (*iapmeshv1.ShipRequest, error) {
 	if len(c.in) == 0 {
 		return nil, context.Canceled
 	}
@@ -79,17 +80,18 @@ func (c *conversation) Recv() (*iapmeshv1.ShipRequest, error) {
 	return m, nil
 }
 
-func (c *conversation) Send(m *iapmeshv1.ShipResponse) error {
+func (c *scriptedShipStream) Send(m *iapmeshv1.ShipResponse) error {
 	c.out = append(c.out, m)
 	return nil
 }
 
-// say has a node send messages after its hello, and returns the answers after the welcome.
-func say(
+// shipMessages sends a hello and then the given messages as node. It returns the welcome and the replies
+// that follow it.
+func shipMessages(
 	a *collect.Aggregator, node string, in ...*iapmeshv1.ShipRequest,
 ) (*iapmeshv1.ShipWelcome, []*iapmeshv1.ShipResponse, error) {
 	hello := &iapmeshv1.ShipRequest{Message: &iapmeshv1.ShipRequest_Hello{Hello: &iapmeshv1.ShipHello{Runs: []string{run.String()}}}}
-	c := &conversation{ctx: metadata.NewIncomingContext(context.Background(), metadata.Pairs("node", node)),
+	c := &scriptedShipStream{ctx: metadata.NewIncomingContext(context.Background(), metadata.Pairs("node", node)),
 		in: slices.Concat([]*iapmeshv1.ShipRequest{hello}, in)}
 	err := fault.FromStatus(a.Ship(c))
 	if len(c.out) == 0 {
@@ -98,8 +100,9 @@ func say(
 	return c.out[0].GetWelcome(), c.out[1:], err
 }
 
-// Of a node that was removed only so much is taken: in bytes, in runs, and in what no checkpoint proves.
-func TestTheAggregatorTakesLittleOfANodeThatWasPutOut(t *testing.T) {
+// The aggregator limits what it accepts from a removed node: the bytes, the number of runs, and the records
+// that no checkpoint proves.
+func TestAggregatorLimitsIngestFromRemovedNode(t *testing.T) {
 	t.Parallel()
 	trusted := false
 	open := func() *collect.Aggregator {
@@ -114,62 +117,69 @@ func TestTheAggregatorTakesLittleOfANodeThatWasPutOut(t *testing.T) {
 		t.Cleanup(func() { a.Close() })
 		return a
 	}
+
 	a := open()
-	h := newHistory("n1", `{"kind":"run"}`, `{"kind":"decision"}`)
-	if _, out, err := say(a, "n1", h.framesMessage(), h.note(t, "n1")); fault.Is(err, fault.Exhausted) ||
+	h := newHandmadeLog("n1", `{"kind":"run"}`, `{"kind":"decision"}`)
+	if _, out, err := shipMessages(a, "n1", h.framesMessage(), h.checkpointMessage(t, "n1")); fault.Is(err, fault.Exhausted) ||
 		len(out) != 1 || out[0].GetAck().GetNextSeq() != 2 {
-		t.Fatalf("its remainder: %v, %v", out, err)
+		t.Fatalf("shipping the removed node's remaining records: replies %v, error %v; want an acknowledgement of 2 records",
+			out, err)
 	}
-	begin := func(n int) (err error) { // so many runs, of no bytes at all
+
+	startRuns := func(n int) (err error) { // starts n empty runs
 		for i := 0; err == nil && i < n; i++ {
 			none := &iapmeshv1.ShipRequest{Message: &iapmeshv1.ShipRequest_Frames{Frames: &iapmeshv1.ShipFrames{Run: audit.Run(uint64(run) + uint64(i) + 1).String()}}}
-			if _, _, err = say(a, "n1", none); !fault.Is(err, fault.Exhausted) {
-				err = nil // the conversation is over
+			if _, _, err = shipMessages(a, "n1", none); !fault.Is(err, fault.Exhausted) {
+				err = nil // any other error only marks the end of the stream
 			}
 		}
 		return err
 	}
-	if err := begin(100); !fault.Is(err, fault.Exhausted) {
-		t.Errorf("a hundred runs: %v", err)
+
+	if err := startRuns(100); !fault.Is(err, fault.Exhausted) {
+		t.Errorf("starting 100 runs as a removed node: got error %v, want Exhausted", err)
 	}
-	if _, _, err := say(a, "n1", h.note(t, "n1")); fault.Is(err, fault.Exhausted) {
-		t.Errorf("a run that is known: %v", err)
+	if _, _, err := shipMessages(a, "n1", h.checkpointMessage(t, "n1")); fault.Is(err, fault.Exhausted) {
+		t.Errorf("checkpoint for a known run: got error %v, want it not to be Exhausted", err)
 	}
+
 	trusted = true
-	if err := begin(100); err != nil {
-		t.Errorf("it was released: %v", err)
+	if err := startRuns(100); err != nil {
+		t.Errorf("starting 100 runs once the node is trusted again: got error %v, want none", err)
 	}
+
 	trusted = false
 	for records, refused := range map[int]bool{100: false, 200: true} { // 6 MB and 12 MB without a checkpoint
-		fat := newHistory("n1")
+		fat := newHandmadeLog("n1")
 		for range records {
 			fat.frames = audit.AppendFrame(fat.frames,
 				audit.Frame{Run: run, Seq: fat.tree.Size(), Body: make([]byte, 60<<10)})
 			fat.tree.Append(audit.LeafHash(make([]byte, 60<<10)))
 		}
-		if _, _, err := say(open(), "n1", fat.framesMessage()); fault.Is(err, fault.Exhausted) != refused {
-			t.Errorf("%d large records without a checkpoint: %v", records, err)
+		if _, _, err := shipMessages(open(), "n1", fat.framesMessage()); fault.Is(err, fault.Exhausted) != refused {
+			t.Errorf("%d large records without a checkpoint: got error %v, want Exhausted = %v", records, err, refused)
 		}
 	}
 }
 
-// stalling signs once it is let: until then whoever asked for the signature holds the lock of a run, as over
-// a disk that does not answer.
-type stalling struct {
+// blockingSigner blocks in Sign until release is closed. Meanwhile the caller holds the lock of a run, as
+// it would with an unresponsive disk.
+type blockingSigner struct {
 	audit.Signer
-	asked, let chan struct{}
+	asked, release chan struct{}
 }
 
-func (s *stalling) Sign(message []byte) ([]byte, error) {
+func (s *blockingSigner) Sign(message []byte) ([]byte, error) {
 	s.asked <- struct{}{}
-	<-s.let
+	<-s.release
 	return s.Signer.Sign(message)
 }
 
-// A node that was removed and hands in may have to wait for its run; no other has to wait with it.
-func TestANodeThatHandsInHoldsUpNobody(t *testing.T) {
+// A removed node that ships its remaining records may have to wait for its run's lock. Other nodes must not
+// wait with it.
+func TestRemovedNodeDoesNotBlockIngestOfOthers(t *testing.T) {
 	t.Parallel()
-	disk := &stalling{audit.SignWith(key("agg")), make(chan struct{}), make(chan struct{})}
+	disk := &blockingSigner{audit.SignWith(key("agg")), make(chan struct{}), make(chan struct{})}
 	admitting := make(chan string, 100)
 	a, err := collect.Open(collect.Config{
 		Dir: t.TempDir(), Mesh: "m", Node: "agg", Signer: disk, NodeKey: public,
@@ -185,46 +195,49 @@ func TestANodeThatHandsInHoldsUpNobody(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	first, more, other := newHistory("n1", "a"), newHistory("n1", "a", "b"), newHistory("n2", "a")
-	note := first.note(t, "n1")
+
+	first, more, other := newHandmadeLog("n1", "a"), newHandmadeLog("n1", "a", "b"), newHandmadeLog("n2", "a")
+	note := first.checkpointMessage(t, "n1")
 	var waiting sync.WaitGroup
-	waiting.Go(func() { _, _, _ = say(a, "n1", first.framesMessage(), note) })
+	waiting.Go(func() { _, _, _ = shipMessages(a, "n1", first.framesMessage(), note) })
 	t.Cleanup(func() {
-		close(disk.let)
+		close(disk.release)
 		waiting.Wait()
 		a.Close()
 	})
+
 	<-disk.asked
-	waiting.Go(func() { _, _, _ = say(a, "n1", more.framesMessage()) })
-	for range 3 { // the frames, the note, and the frames by the second stream
+	waiting.Go(func() { _, _, _ = shipMessages(a, "n1", more.framesMessage()) })
+	for range 3 { // one check each for the frames, the checkpoint and the second stream's frames
 		if node := <-admitting; node != "n1" {
-			t.Fatalf("%s is admitted", node)
+			t.Fatalf("Trusted was called for node %s, want n1", node)
 		}
 	}
+
 	done := make(chan error, 1)
 	go func() {
-		_, _, err := say(a, "n2", other.framesMessage())
+		_, _, err := shipMessages(a, "n2", other.framesMessage())
 		done <- err
 	}()
 	select {
 	case err := <-done:
 		if fault.Is(err, fault.Exhausted) {
-			t.Errorf("another node: %v", err)
+			t.Errorf("shipping as n2: got error %v, want it not to be Exhausted", err)
 		}
 	case <-time.After(patience):
-		t.Error("another node waits")
+		t.Error("shipping as n2 timed out, want it not to wait for the lock of n1")
 	}
 }
 
-// A stream may outlive the store that it was for; it writes nothing there any more.
-func TestNothingIsWrittenOnceTheStoreIsClosed(t *testing.T) {
+// A stream may outlive its store. It must not write to the store after Close.
+func TestShipWritesNothingAfterStoreIsClosed(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	a := open(t, dir)
-	h := newHistory("n1", "a", "b")
-	c := &conversation{ctx: metadata.NewIncomingContext(t.Context(), metadata.Pairs("node", "n1")),
+	h := newHandmadeLog("n1", "a", "b")
+	c := &scriptedShipStream{ctx: metadata.NewIncomingContext(t.Context(), metadata.Pairs("node", "n1")),
 		in: []*iapmeshv1.ShipRequest{
-			{Message: &iapmeshv1.ShipRequest_Hello{Hello: &iapmeshv1.ShipHello{}}}, h.framesMessage(), h.note(t, "n1"),
+			{Message: &iapmeshv1.ShipRequest_Hello{Hello: &iapmeshv1.ShipHello{}}}, h.framesMessage(), h.checkpointMessage(t, "n1"),
 		}}
 	c.before = func(left int) {
 		if left == 1 {
@@ -233,31 +246,32 @@ func TestNothingIsWrittenOnceTheStoreIsClosed(t *testing.T) {
 			}
 		}
 	}
+
 	if err := fault.FromStatus(a.Ship(c)); !fault.Is(err, fault.Unavailable) {
-		t.Errorf("a checkpoint after the end: %v", err)
+		t.Errorf("checkpoint after Close: got error %v, want Unavailable", err)
 	}
 	if runs, err := filepath.Glob(filepath.Join(dir, "n1", "*")); err != nil || len(runs) != 0 {
-		t.Errorf("it wrote %v, %v", runs, err)
+		t.Errorf("run directories = %v, error %v; want none", runs, err)
 	}
 	if len(c.out) != 1 {
-		t.Errorf("answers: %v", c.out)
+		t.Errorf("replies = %v, want only the welcome", c.out)
 	}
 }
 
-func TestTheAggregatorRefuses(t *testing.T) {
+func TestAggregatorRejectsInvalidShipMessages(t *testing.T) {
 	t.Parallel()
-	good := newHistory("n1", `{"kind":"run"}`, `{"kind":"decision"}`)
-	tail := newHistory("n1", "a", "b", "c")
+	good := newHandmadeLog("n1", `{"kind":"run"}`, `{"kind":"decision"}`)
+	tail := newHandmadeLog("n1", "a", "b", "c")
 	_, n, _ := audit.DecodeFrame(tail.frames)
 	tail.frames = tail.frames[n:]
-	flipped := newHistory("n1", "a")
+	flipped := newHandmadeLog("n1", "a")
 	flipped.frames[audit.FrameHeader] ^= 1
-	elsewhere := newHistory("n1", "a")
+	elsewhere := newHandmadeLog("n1", "a")
 	elsewhere.run++
-	noteInside := newHistory("n1", "a")
+	noteInside := newHandmadeLog("n1", "a")
 	noteInside.frames = audit.AppendFrame(nil,
 		audit.Frame{Kind: audit.CheckpointFrame, Run: run, Body: []byte("x")})
-	badEdge := newHistory("n1")
+	badEdge := newHandmadeLog("n1")
 	badEdge.frames = audit.AppendFrame(nil, audit.Frame{Kind: audit.EdgeFrame, Run: run, Seq: 5,
 		Body: []byte{0, 1}})
 	otherMesh := audit.Checkpoint{Mesh: "m2", Node: "n1", Run: run, Time: time.Unix(1, 0)}
@@ -265,17 +279,18 @@ func TestTheAggregatorRefuses(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for name, tc := range map[string]struct {
 		node string
 		in   []*iapmeshv1.ShipRequest
 		kind fault.Kind
 	}{
-		"another key's checkpoint": {"n1", []*iapmeshv1.ShipRequest{good.framesMessage(), good.note(t, "n2")},
+		"another key's checkpoint": {"n1", []*iapmeshv1.ShipRequest{good.framesMessage(), good.checkpointMessage(t, "n2")},
 			fault.Denied},
-		"another node's checkpoint": {"n2", []*iapmeshv1.ShipRequest{good.framesMessage(), good.note(t, "n1")},
+		"another node's checkpoint": {"n2", []*iapmeshv1.ShipRequest{good.framesMessage(), good.checkpointMessage(t, "n1")},
 			fault.Denied},
 		"a node without a key": {"stranger",
-			[]*iapmeshv1.ShipRequest{good.framesMessage(), good.note(t, "n1")}, fault.NotFound},
+			[]*iapmeshv1.ShipRequest{good.framesMessage(), good.checkpointMessage(t, "n1")}, fault.NotFound},
 		"a path for a name": {"..", nil, fault.Invalid},
 		"a gap":             {"n1", []*iapmeshv1.ShipRequest{tail.framesMessage()}, fault.Invalid},
 		"a flipped bit":     {"n1", []*iapmeshv1.ShipRequest{flipped.framesMessage()}, fault.Invalid},
@@ -283,7 +298,7 @@ func TestTheAggregatorRefuses(t *testing.T) {
 			[]*iapmeshv1.ShipRequest{{Message: &iapmeshv1.ShipRequest_Frames{Frames: &iapmeshv1.ShipFrames{Run: elsewhere.run.String(), Frames: good.frames}}}}, fault.Invalid},
 		"a note among frames":        {"n1", []*iapmeshv1.ShipRequest{noteInside.framesMessage()}, fault.Invalid},
 		"an edge that is none":       {"n1", []*iapmeshv1.ShipRequest{badEdge.framesMessage()}, fault.Invalid},
-		"a checkpoint of the future": {"n1", []*iapmeshv1.ShipRequest{good.note(t, "n1")}, fault.Invalid},
+		"a checkpoint of the future": {"n1", []*iapmeshv1.ShipRequest{good.checkpointMessage(t, "n1")}, fault.Invalid},
 		"another mesh": {"n1",
 			[]*iapmeshv1.ShipRequest{{Message: &iapmeshv1.ShipRequest_Checkpoint{Checkpoint: &iapmeshv1.ShipCheckpoint{
 				Run: run.String(), Note: foreign}}}}, fault.Invalid},
@@ -295,110 +310,119 @@ func TestTheAggregatorRefuses(t *testing.T) {
 			t.Parallel()
 			a := open(t, t.TempDir())
 			defer a.Close()
-			_, answers, err := say(a, tc.node, tc.in...)
+
+			_, answers, err := shipMessages(a, tc.node, tc.in...)
 			if !fault.Is(err, tc.kind) || len(answers) != 0 {
-				t.Errorf("%v, %v; want kind %v", err, answers, tc.kind)
+				t.Errorf("Ship: got error %v and replies %v, want kind %v and no replies", err, answers, tc.kind)
 			}
 			for e, err := range a.Records(t.Context(), collect.Filter{}) {
-				t.Errorf("stored %v, %v", e.ID, err)
+				t.Errorf("the store returned record %v with error %v, want it to be empty", e.ID, err)
 			}
 		})
 	}
 }
 
-func TestAForkIsAlarmedAboutAndRefusedFromThereOn(t *testing.T) {
+func TestAggregatorReportsForkAndRejectsRestOfRun(t *testing.T) {
 	t.Parallel()
-	first, other := newHistory("n1", "a", "b", "c"), newHistory("n1", "a", "X", "c")
-	longer := newHistory("n1", "a", "b", "c", "d")
+	first, other := newHandmadeLog("n1", "a", "b", "c"), newHandmadeLog("n1", "a", "X", "c")
+	longer := newHandmadeLog("n1", "a", "b", "c", "d")
 	for name, in := range map[string][]*iapmeshv1.ShipRequest{
 		"other records":         {other.framesMessage()},
-		"another signed root":   {other.note(t, "n1")},
-		"a root that is none's": {longer.framesMessage(), newHistory("n1", "a", "b", "c", "D").note(t, "n1")},
+		"another signed root":   {other.checkpointMessage(t, "n1")},
+		"a root that is none's": {longer.framesMessage(), newHandmadeLog("n1", "a", "b", "c", "D").checkpointMessage(t, "n1")},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			dir := t.TempDir()
 			a := open(t, dir)
-			_, answers, _ := say(a, "n1", first.framesMessage(), first.note(t, "n1"), first.framesMessage(),
-				first.note(t, "n1"))
+			_, answers, _ := shipMessages(a, "n1", first.framesMessage(), first.checkpointMessage(t, "n1"), first.framesMessage(),
+				first.checkpointMessage(t, "n1"))
 			if len(answers) != 2 || answers[0].GetAck().GetNextSeq() != 3 || answers[1].GetAck() == nil {
-				t.Fatalf("the first history, twice: %v", answers)
+				t.Fatalf("replies to the original log, sent twice = %v; want two acknowledgements, starting with 3 records",
+					answers)
 			}
 			if root := first.tree.Root(); !bytes.Equal(answers[0].GetAck().GetRoot(), root[:]) {
-				t.Error("another root is acknowledged")
+				t.Error("the acknowledged root differs from the root of the original log")
 			}
-			_, answers, _ = say(a, "n1", in...)
+
+			_, answers, _ = shipMessages(a, "n1", in...)
 			if len(answers) != 1 || answers[0].GetFork() == nil {
-				t.Fatalf("the second history: %v", answers)
+				t.Fatalf("replies to the conflicting log = %v, want one fork notice", answers)
 			}
 			if evidence, err := os.ReadFile(filepath.Join(dir, "n1", run.String(), "forked")); err != nil ||
 				len(evidence) == 0 {
-				t.Errorf("evidence: %s, %v", evidence, err)
+				t.Errorf("evidence file = %s, error %v; want a non-empty file", evidence, err)
 			}
+
 			if err := a.Close(); err != nil {
 				t.Fatal(err)
 			}
 			a = open(t, dir)
 			defer a.Close()
-			_, answers, _ = say(a, "n1", longer.framesMessage(), longer.note(t, "n1"))
+			_, answers, _ = shipMessages(a, "n1", longer.framesMessage(), longer.checkpointMessage(t, "n1"))
 			if len(answers) != 2 || !answers[0].GetFork().GetExact() || answers[0].GetFork().GetSeq() != 3 ||
 				answers[1].GetFork() == nil {
-				t.Errorf("after a restart the run is taken again, or the first record that is refused is not named: %v",
-					answers)
+				t.Errorf("replies after a restart = %v, want two fork notices, the first naming exactly record 3", answers)
 			}
+
 			var stored []string
 			for e, err := range a.Records(t.Context(), collect.Filter{}) {
 				stored = append(stored, e.ID.String())
 				_ = err
 			}
-			if len(stored) != 0 { // "a" is no JSON: nothing decodes, and nothing was added
-				t.Errorf("stored %v", stored)
+			if len(stored) != 0 { // the bodies are not JSON, so no record decodes, and the fork must not have added any
+				t.Errorf("readable records = %v, want none", stored)
 			}
 		})
 	}
 }
 
-func TestWelcomeSaysWhereToGoOn(t *testing.T) {
+func TestWelcomeReportsResumePosition(t *testing.T) {
 	t.Parallel()
 	a := open(t, t.TempDir())
 	defer a.Close()
-	h := newHistory("n1", "a", "b")
-	if w, _, _ := say(a, "n1", h.framesMessage(), h.note(t, "n1")); len(w.GetPositions()) != 0 {
-		t.Errorf("at first: %v", w)
+	h := newHandmadeLog("n1", "a", "b")
+	if w, _, _ := shipMessages(a, "n1", h.framesMessage(), h.checkpointMessage(t, "n1")); len(w.GetPositions()) != 0 {
+		t.Errorf("first welcome = %v, want no positions", w)
 	}
-	longer := newHistory("n1", "a", "b", "c")
-	w, _, _ := say(a, "n1", longer.framesMessage()) // and no checkpoint: it must be sent again
+
+	longer := newHandmadeLog("n1", "a", "b", "c")
+	w, _, _ := shipMessages(a, "n1", longer.framesMessage()) // without a checkpoint, the new record must be sent again
 	if len(w.GetPositions()) != 1 || w.GetPositions()[0].GetNextSeq() != 2 {
-		t.Errorf("then: %v", w)
+		t.Errorf("welcome after two proved records = %v, want one position with next record 2", w)
 	}
-	if w, _, _ = say(a, "n1"); w.GetPositions()[0].GetNextSeq() != 2 {
-		t.Errorf("at last: %v", w)
+	if w, _, _ = shipMessages(a, "n1"); w.GetPositions()[0].GetNextSeq() != 2 {
+		t.Errorf("welcome after an unproved record = %v, want the next record to stay 2", w)
 	}
-	if w, _, _ := say(a, "n2"); len(w.GetPositions()) != 0 {
-		t.Errorf("another node is told of it: %v", w)
+
+	if w, _, _ := shipMessages(a, "n2"); len(w.GetPositions()) != 0 {
+		t.Errorf("welcome for another node = %v, want no positions", w)
 	}
 }
 
-func TestOneProcessHoldsTheStore(t *testing.T) {
+func TestOpenRejectsStoreThatIsAlreadyOpen(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	a := open(t, dir)
 	defer a.Close()
+
 	cfg := collect.Config{Dir: dir, Mesh: "m", Node: "agg", Signer: audit.SignWith(key("agg")), NodeKey: public,
 		Peer: func(context.Context) (string, error) { return "", errors.New("nobody") }}
 	if _, err := collect.Open(cfg); !fault.Is(err, fault.Conflict) {
-		t.Errorf("second open: %v", err)
+		t.Errorf("second Open: got error %v, want Conflict", err)
 	}
+
 	if err := (collect.Config{}).Validate(); err == nil {
-		t.Error("an empty configuration is valid")
+		t.Error("Validate accepted an empty configuration, want an error")
 	}
 }
 
 func FuzzShip(f *testing.F) {
-	h := newHistory("n1", "a", "b")
-	f.Add(h.frames, h.note(f, "n1").GetCheckpoint().GetNote())
+	h := newHandmadeLog("n1", "a", "b")
+	f.Add(h.frames, h.checkpointMessage(f, "n1").GetCheckpoint().GetNote())
 	f.Add(audit.AppendFrame(nil, audit.EdgeOf(run, h.tree)), []byte("x\n\n— y z\n"))
 	f.Add([]byte{0, 0, 0, 0, 1}, []byte{})
+
 	dir := f.TempDir()
 	f.Fuzz(func(t *testing.T, frames, note []byte) {
 		sub, err := os.MkdirTemp(dir, "")
@@ -408,13 +432,14 @@ func FuzzShip(f *testing.F) {
 		defer os.RemoveAll(sub)
 		a := open(t, sub)
 		defer a.Close()
-		_, answers, _ := say(a, "n1",
+
+		_, answers, _ := shipMessages(a, "n1",
 			&iapmeshv1.ShipRequest{Message: &iapmeshv1.ShipRequest_Frames{Frames: &iapmeshv1.ShipFrames{Run: run.String(), Frames: frames}}},
 			&iapmeshv1.ShipRequest{Message: &iapmeshv1.ShipRequest_Checkpoint{Checkpoint: &iapmeshv1.ShipCheckpoint{Run: run.String(), Note: note}}})
 		for _, m := range answers {
 			if m.GetAck() != nil {
 				if _, err := audit.OpenCheckpoint(note, "n1", must.Get(public("n1"))); err != nil {
-					t.Errorf("acknowledged what n1 did not sign: %v", err)
+					t.Errorf("the aggregator acknowledged a checkpoint that n1 did not sign: %v", err)
 				}
 			}
 		}
@@ -422,13 +447,14 @@ func FuzzShip(f *testing.F) {
 }
 
 func FuzzStoredSegment(f *testing.F) {
-	h := newHistory("n1", `{"kind":"decision"}`, `{"kind":"outcome"}`)
+	h := newHandmadeLog("n1", `{"kind":"decision"}`, `{"kind":"outcome"}`)
 	seg := append(audit.AppendFrame(nil, audit.EdgeOf(run, audit.NewTree())), h.frames...)
 	noted := audit.AppendFrame(bytes.Clone(seg), audit.Frame{Kind: audit.CheckpointFrame, Run: run, Seq: 2,
-		Body: h.note(f, "n1").GetCheckpoint().GetNote()})
+		Body: h.checkpointMessage(f, "n1").GetCheckpoint().GetNote()})
 	f.Add(noted)
 	f.Add(seg[:len(seg)-3])
 	f.Add(append(bytes.Clone(noted), noted...))
+
 	dir := f.TempDir()
 	f.Fuzz(func(t *testing.T, data []byte) {
 		sub, err := os.MkdirTemp(dir, "")
@@ -436,6 +462,7 @@ func FuzzStoredSegment(f *testing.F) {
 			t.Fatal(err)
 		}
 		defer os.RemoveAll(sub)
+
 		runDir := filepath.Join(sub, "n1", run.String())
 		if err := os.MkdirAll(runDir, 0o700); err != nil {
 			t.Fatal(err)
@@ -443,18 +470,21 @@ func FuzzStoredSegment(f *testing.F) {
 		if err := os.WriteFile(filepath.Join(runDir, "00000000000000000000.segment"), data, 0o600); err != nil {
 			t.Fatal(err)
 		}
+
 		if _, err := collect.VerifyStore(sub, verifier()); err != nil {
-			t.Errorf("verify: %v", err)
+			t.Errorf("VerifyStore failed on the fuzzed segment: %v", err)
 		}
+
 		a := open(t, sub)
 		defer a.Close()
 		for _, err := range a.Records(t.Context(), collect.Filter{}) {
 			if err != nil {
-				t.Errorf("query: %v", err)
+				t.Errorf("query failed on the fuzzed segment: %v", err)
 			}
 		}
-		if _, _, err := say(a, "n1", h.framesMessage()); fault.Is(err, fault.Internal) {
-			t.Errorf("ship: %v", err)
+
+		if _, _, err := shipMessages(a, "n1", h.framesMessage()); fault.Is(err, fault.Internal) {
+			t.Errorf("Ship: got error %v, want anything but Internal", err)
 		}
 	})
 }

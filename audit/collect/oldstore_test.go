@@ -15,12 +15,12 @@ import (
 // The binary of release 0.6 wrote, packed and indexed testdata/store-0.6. Ana and Bob each download 200 kB
 // slowly, and Ana is blocked and unblocked. A service calls before and after its key is revoked, a proxy
 // tries to join with a revoked key, and the route wiki is updated.
-func TestStoreOfRelease06GivesTheWholeAnswer(t *testing.T) {
+func TestStoreOfRelease06ReturnsCompleteResults(t *testing.T) {
 	t.Parallel()
 	const serviceKey, proxyKey = "pr5botvtcgttgafx", "v7dd3hlnru5jiein"
 
-	// With these settings, only its version tells the old index from a current one.
-	a := &archiving{dir: t.TempDir(), settings: func(c *collect.Config) {
+	// With these settings, the old index differs from a current one only in its version.
+	a := &archiveFixture{dir: t.TempDir(), settings: func(c *collect.Config) {
 		c.SegmentBytes = 300_000
 		c.Writer = func(node string) *audit.Writer {
 			return &audit.Writer{Node: node, Region: "eu", ProvisioningKey: "emm5cdfvb66bmty5", Control: true,
@@ -51,7 +51,7 @@ func TestStoreOfRelease06GivesTheWholeAnswer(t *testing.T) {
 		}
 
 		if got := must.Get(a.CheckIndex(t.Context(), nil)); got.Checked != wantIndexed || len(got.Wrong) > 0 {
-			t.Errorf("%s: index check: %+v", stage, got)
+			t.Errorf("%s: CheckIndex = %+v, want %d files checked and none wrong", stage, got, wantIndexed)
 		}
 	}
 

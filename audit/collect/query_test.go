@@ -16,6 +16,7 @@ func TestQueryFilters(t *testing.T) {
 	t.Parallel()
 	a := open(t, t.TempDir())
 	defer a.Close()
+
 	at := func(s int64) time.Time { return time.Unix(1_700_000_000+s, 0).UTC() }
 	records := map[string][]audit.Record{
 		"n1": {
@@ -33,17 +34,19 @@ func TestQueryFilters(t *testing.T) {
 			{Kind: audit.KindSignIn, Time: at(4), RequestID: "4", Reason: "billing", SourceIP: "2001:db8::/64"},
 		},
 	}
+
 	for node, all := range records {
 		var bodies []string
 		for _, r := range all {
 			bodies = append(bodies, string(r.AppendJSON(nil)))
 		}
-		h := newHistory(node, bodies...)
-		if _, answers, err := say(a, node, h.framesMessage(), h.note(t, node)); len(answers) != 1 ||
+		h := newHandmadeLog(node, bodies...)
+		if _, answers, err := shipMessages(a, node, h.framesMessage(), h.checkpointMessage(t, node)); len(answers) != 1 ||
 			answers[0].GetAck() == nil {
-			t.Fatalf("%v, %v", answers, err)
+			t.Fatalf("shipping the records: replies %v, error %v; want one acknowledgement", answers, err)
 		}
 	}
+
 	n1, n2 := "n1/"+run.String()+"/", "n2/"+run.String()+"/"
 	for name, tc := range map[string]struct {
 		filter collect.Filter
@@ -89,39 +92,42 @@ func TestQueryFilters(t *testing.T) {
 				}
 				got = append(got, e.ID.String())
 				if tc.filter.Newest && e.Matches != 5 {
-					t.Errorf("%d matches, want 5", e.Matches)
+					t.Errorf("match count = %d, want 5", e.Matches)
 				}
 			}
 			if !slices.Equal(got, tc.want) {
-				t.Errorf("%v, want %v", got, tc.want)
+				t.Errorf("record IDs = %v, want %v", got, tc.want)
 			}
 		})
 	}
+
 	for _, err := range a.Records(t.Context(), collect.Filter{Node: "../n1"}) {
 		if !fault.Is(err, fault.Invalid) {
-			t.Errorf("a path for a node: %v", err)
+			t.Errorf("query with a path as the node name: got error %v, want Invalid", err)
 		}
 	}
 }
 
-// The test dates files back whose records are new, to see which files are read.
-func TestASearchDoesNotReadFilesThatAreOlderThanWhatItAsksFor(t *testing.T) {
+// The test backdates files that contain recent records, so the results show which files a search reads.
+func TestSearchSkipsFilesOlderThanRequestedPeriod(t *testing.T) {
 	t.Parallel()
-	dir := filled(t)
+	dir := storeWithTwoRuns(t)
 	a := open(t, dir)
 	defer a.Close()
+
 	lastHour := collect.Filter{From: time.Now().Add(-time.Hour), Kind: audit.KindDecision}
 	newest := lastHour
 	newest.Newest, newest.Limit = true, 10_000
 	all := len(paths(t, a, lastHour))
+
 	for _, tc := range []struct {
 		age          time.Duration
 		filter       collect.Filter
 		readsEachOne bool
 	}{
-		{time.Hour + time.Minute, newest, true}, // clocks differ
+		{time.Hour + time.Minute, newest, true}, // within the allowance for clock skew
 		{2 * time.Hour, newest, false},
-		{2 * time.Hour, lastHour, true}, // whoever wants all records gets those of a wrong clock, too
+		{2 * time.Hour, lastHour, true}, // a search for all records also finds those dated by a wrong clock
 		{2 * day, lastHour, false},
 		{2 * day, collect.Filter{Kind: audit.KindDecision}, true},
 	} {
@@ -130,8 +136,10 @@ func TestASearchDoesNotReadFilesThatAreOlderThanWhatItAsksFor(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		if got := len(paths(t, a, tc.filter)); all == 0 || (got == all) != tc.readsEachOne {
-			t.Errorf("files of %s ago, filter %+v: %d of %d records", tc.age, tc.filter, got, all)
+			t.Errorf("files %s old, filter %+v: found %d of %d records, want all found = %v",
+				tc.age, tc.filter, got, all, tc.readsEachOne)
 		}
 	}
 }

@@ -21,12 +21,13 @@ import (
 
 const day = 24 * time.Hour
 
-// filled is a store with several files of two runs of n1.
-func filled(t *testing.T) (store string) {
+// storeWithTwoRuns creates a store that has two runs of n1, with several segments each.
+func storeWithTwoRuns(t *testing.T) (store string) {
 	t.Helper()
 	store = t.TempDir()
 	agg := serve(t, store)
 	spool := t.TempDir()
+
 	for run := range 2 {
 		n := start(t, "n1", spool, func() *server { return agg })
 		for batch := range 3 {
@@ -42,13 +43,15 @@ func filled(t *testing.T) (store string) {
 	return store
 }
 
-// aged copies a store. Its files are written a day after each other, and 100 days after the first one is now.
-func aged(t *testing.T, store string) (dir string, files []string, now func() time.Time) {
+// agedCopy copies a store and dates its segments one day apart. The returned clock is 100 days after the
+// first segment.
+func agedCopy(t *testing.T, store string) (dir string, files []string, now func() time.Time) {
 	t.Helper()
 	dir = t.TempDir()
 	if err := os.CopyFS(dir, os.DirFS(store)); err != nil {
 		t.Fatal(err)
 	}
+
 	begun := time.Now()
 	files = segmentsOf(t, dir, "n1")
 	for i, file := range files {
@@ -60,11 +63,12 @@ func aged(t *testing.T, store string) (dir string, files []string, now func() ti
 	return dir, files, func() time.Time { return begun.Add(100*day + time.Hour) }
 }
 
-// keepAll but the first files by their age.
+// keepAllBut returns the retention period that expires only the given number of oldest files of an
+// agedCopy.
 func keepAllBut(files int) time.Duration { return 100*day - time.Duration(files-1)*day }
 
-// data are the files of n1 that hold records.
-func data(t *testing.T, dir string) []string {
+// recordSegments returns the segments of n1 that contain records, without the deletion markers.
+func recordSegments(t *testing.T, dir string) []string {
 	t.Helper()
 	return slices.DeleteFunc(segmentsOf(t, dir, "n1"),
 		func(f string) bool { return strings.HasSuffix(f, ".deleted.segment") })
@@ -77,9 +81,9 @@ func deleteOld(t *testing.T, a *collect.Aggregator) {
 	}
 }
 
-func TestDeletedRecordsAreToldFromMissingOnes(t *testing.T) {
+func TestVerificationDistinguishesDeletedFromMissingRecords(t *testing.T) {
 	t.Parallel()
-	store := filled(t)
+	store := storeWithTwoRuns(t)
 	all := segmentsOf(t, store, "n1")
 	firstRun := 0
 	for _, f := range all {
@@ -88,10 +92,11 @@ func TestDeletedRecordsAreToldFromMissingOnes(t *testing.T) {
 		}
 	}
 	if firstRun < 2 || len(all) < firstRun+2 {
-		t.Fatalf("too few files: %v", all)
+		t.Fatalf("segments = %v, want at least two in each run", all)
 	}
+
 	for name, tc := range map[string]struct {
-		files  int // that are deleted
+		files  int // number of files that retention deletes
 		bySize bool
 	}{
 		"the first file by age":         {files: 1},
@@ -102,7 +107,7 @@ func TestDeletedRecordsAreToldFromMissingOnes(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			dir, files, now := aged(t, store)
+			dir, files, now := agedCopy(t, store)
 			r := retention{keep: keepAllBut(tc.files), now: now}
 			if tc.bySize {
 				r = retention{now: now}
@@ -114,18 +119,21 @@ func TestDeletedRecordsAreToldFromMissingOnes(t *testing.T) {
 					r.bytes += info.Size()
 				}
 			}
-			agg := listen(t, openKeeping(t, dir, nil, r))
+
+			agg := listen(t, openWithRetention(t, dir, nil, r))
 			before := paths(t, agg.Aggregator, collect.Filter{})
 			for range 2 {
 				deleteOld(t, agg.Aggregator)
 			}
-			if got := data(t, dir); !slices.Equal(got, files[tc.files:]) {
-				t.Errorf("files %v, want the last %d of %v", got, len(files)-tc.files, files)
+
+			if got := recordSegments(t, dir); !slices.Equal(got, files[tc.files:]) {
+				t.Errorf("remaining segments = %v, want the last %d of %v", got, len(files)-tc.files, files)
 			}
 			after := paths(t, agg.Aggregator, collect.Filter{})
 			if !slices.Equal(after, before[len(before)-len(after):]) || len(after) == len(before) {
-				t.Errorf("%d of %d records are left, not the last ones", len(after), len(before))
+				t.Errorf("%d of %d records remain, want some deleted and only the newest left", len(after), len(before))
 			}
+
 			report := prove(t, agg)
 			var deleted uint64
 			for _, f := range report.Findings() {
@@ -134,88 +142,96 @@ func TestDeletedRecordsAreToldFromMissingOnes(t *testing.T) {
 				}
 				deleted += f.To
 			}
+
 			var records uint64
 			for _, run := range report.Runs {
 				records += run.Records
 				if run.Proved != run.Records {
-					t.Errorf("run %s: %d of %d records are proved", run.Run, run.Proved, run.Records)
+					t.Errorf("run %s: %d of %d records are proved, want all", run.Run, run.Proved, run.Records)
 				}
 			}
-			if records+deleted != 1802 { // with those that begin the runs
-				t.Errorf("%d records and %d deleted ones, want 1802", records, deleted)
+			if records+deleted != 1802 { // includes the start record of each run
+				t.Errorf("%d stored and %d deleted records, want 1802 in total", records, deleted)
 			}
 
-			// Without the trace of the deletion, the same records are missing.
+			// Without the deletion marker, the same records count as missing.
 			agg.stop()
-			stands, err := filepath.Glob(filepath.Join(dir, "n1", "*", "*.deleted.segment"))
-			if err != nil || len(stands) == 0 {
-				t.Fatalf("%v, %v", stands, err)
+			markers, err := filepath.Glob(filepath.Join(dir, "n1", "*", "*.deleted.segment"))
+			if err != nil || len(markers) == 0 {
+				t.Fatalf("deletion markers = %v, error %v; want at least one", markers, err)
 			}
-			if err := os.Remove(stands[len(stands)-1]); err != nil {
+			if err := os.Remove(markers[len(markers)-1]); err != nil {
 				t.Fatal(err)
 			}
 			if tc.files < len(all) && prove(t, serve(t, dir)).OK() {
-				t.Error("records are missing, and the log is proved")
+				t.Error("verification succeeded without the deletion marker, want the records reported as missing")
 			}
 		})
 	}
 }
 
-// A process ended after it had deleted the first of three files.
-func TestADeletionGoesOnAfterARestart(t *testing.T) {
+// The test simulates a process that stopped in the middle of a deletion, after it had removed the first
+// file.
+func TestInterruptedDeletionResumesAfterRestart(t *testing.T) {
 	t.Parallel()
-	dir, files, now := aged(t, filled(t))
+	dir, files, now := agedCopy(t, storeWithTwoRuns(t))
 	between, err := os.ReadFile(files[1])
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	r := retention{keep: keepAllBut(2), now: now}
-	a := openKeeping(t, dir, nil, r)
+	a := openWithRetention(t, dir, nil, r)
 	deleteOld(t, a)
+
 	if err := errors.Join(a.Close(), os.WriteFile(files[1], between, 0o600),
 		os.Chtimes(files[1], time.Time{}, time.Now())); err != nil {
 		t.Fatal(err)
 	}
-	agg := listen(t, openKeeping(t, dir, nil, r))
+
+	agg := listen(t, openWithRetention(t, dir, nil, r))
 	for _, want := range [][]string{files[1:], files[2:]} {
-		if got := data(t, dir); !slices.Equal(got, want) {
-			t.Errorf("files %v, want %v", got, want)
+		if got := recordSegments(t, dir); !slices.Equal(got, want) {
+			t.Errorf("remaining segments = %v, want %v", got, want)
 		}
 		if report := prove(t, agg); !report.OK() {
-			t.Errorf("%v", report.Findings())
+			t.Errorf("verification failed with the findings %v", report.Findings())
 		}
 		deleteOld(t, agg.Aggregator)
 	}
 }
 
-func TestRecordsThatAnExportHasNotSentAreDeletedForTheSizeOnly(t *testing.T) {
+func TestUnexportedRecordsAreDeletedOnlyBySizeLimit(t *testing.T) {
 	t.Parallel()
-	store := filled(t)
-	dir, files, now := aged(t, store)
-	a := openKeeping(t, dir, nil, retention{keep: keepAllBut(len(files)), now: now})
+	store := storeWithTwoRuns(t)
+	dir, files, now := agedCopy(t, store)
+	a := openWithRetention(t, dir, nil, retention{keep: keepAllBut(len(files)), now: now})
 	r := &receiver{failing: true}
 	export(t, a, r.send)
-	eventually(t, "an attempt", func() bool { return r.attempts() > 0 })
+	eventually(t, "the exporter has made an attempt", func() bool { return r.attempts() > 0 })
+
 	deleteOld(t, a)
-	if got := data(t, dir); !slices.Equal(got, files) {
-		t.Errorf("files %v, want all", got)
+	if got := recordSegments(t, dir); !slices.Equal(got, files) {
+		t.Errorf("segments while the export fails = %v, want all of them kept", got)
 	}
+
 	r.fail(false)
 	eventually(t, "all old files are deleted", func() bool {
 		deleteOld(t, a)
-		return len(data(t, dir)) == 0
+		return len(recordSegments(t, dir)) == 0
 	})
 	if got, want := r.paths("n1"), append(numbers(0, 900), numbers(1000, 1900)...); !slices.Equal(got, want) {
 		t.Errorf("%d records were sent, want %d", len(got), len(want))
 	}
 
-	dir, _, now = aged(t, store)
+	dir, _, now = agedCopy(t, store)
 	registry := prometheus.NewRegistry()
-	a = openKeeping(t, dir, registry, retention{bytes: 1, now: now})
+	a = openWithRetention(t, dir, registry, retention{bytes: 1, now: now})
 	if _, err := a.NewExporter("siem", r.send); err != nil {
 		t.Fatal(err)
 	}
 	deleteOld(t, a)
+
 	families, err := registry.Gather()
 	if err != nil {
 		t.Fatal(err)
@@ -223,79 +239,88 @@ func TestRecordsThatAnExportHasNotSentAreDeletedForTheSizeOnly(t *testing.T) {
 	for _, f := range families {
 		if f.GetName() == "iapmesh_audit_aggregator_deleted_unexported_total" &&
 			f.Metric[0].GetCounter().GetValue() != 1802 {
-			t.Errorf("%v, want 1802", f)
+			t.Errorf("deleted_unexported_total = %v, want 1802", f)
 		}
 	}
 }
 
-// A node whose records were deleted goes on, and so does one whose disk is older than the deletion.
-func TestANodeGoesOnAfterItsRecordsWereDeleted(t *testing.T) {
+// A node keeps shipping after retention has deleted its records, even if it restarts from a spool that is
+// older than the deletion.
+func TestNodeKeepsShippingAfterItsRecordsAreDeleted(t *testing.T) {
 	t.Parallel()
-	agg := listen(t, openKeeping(t, t.TempDir(), nil, retention{bytes: 1}))
+	agg := listen(t, openWithRetention(t, t.TempDir(), nil, retention{bytes: 1}))
 	current := func() *server { return agg }
 	spool := t.TempDir()
 	n := start(t, "n1", spool, current)
 	n.append(t, decisions(0, 100)...)
+
 	var copied string
-	eventually(t, "copied while no file was renamed", func() bool {
+	eventually(t, "the spool has been copied without a concurrent rename", func() bool {
 		copied = t.TempDir()
 		return exec.CommandContext(t.Context(), "cp", "-a", spool+"/.", copied).Run() == nil
 	})
 	if err := os.Remove(copied + "/acks"); err != nil && !errors.Is(err, os.ErrNotExist) {
 		t.Fatal(err)
 	}
+
 	n.append(t, decisions(100, 200)...)
-	eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
+	eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
 	deleteOld(t, agg.Aggregator)
 	n.append(t, decisions(200, 300)...)
-	eventually(t, "what follows is acknowledged", func() bool { return n.Depth() == 0 })
-	once(t, agg.Aggregator, numbers(200, 300))
+	eventually(t, "the records after the deletion are acknowledged", func() bool { return n.Depth() == 0 })
+	checkStoredOnce(t, agg.Aggregator, numbers(200, 300))
+
 	n.stop()
 	n = start(t, "n1", spool, current)
 	n.append(t, decisions(300, 310)...)
 	eventually(t, "the next run is acknowledged", func() bool { return n.Depth() == 0 })
-	once(t, agg.Aggregator, numbers(200, 310))
+	checkStoredOnce(t, agg.Aggregator, numbers(200, 310))
 	if r := prove(t, agg); !r.OK() {
-		t.Errorf("%v", r.Findings())
+		t.Errorf("verification failed with the findings %v", r.Findings())
 	}
+
 	n.stop()
 	n = start(t, "n1", copied, current)
 	n.append(t, decisions(400, 410)...)
-	eventually(t, "all of the copy is acknowledged", func() bool { return n.Depth() == 0 })
+	eventually(t, "all records of the copied spool are acknowledged", func() bool { return n.Depth() == 0 })
 }
 
-// Files end after a day, so that their records need not wait for later ones. One without records is begun anew
-// after it was deleted.
-func TestExportReadsAFileThatWasBegunAnew(t *testing.T) {
+// A segment is closed after a day, so that its records can expire without waiting for later ones. If
+// retention deletes a segment that has no records, the segment is created again, and the exporter must read
+// it.
+func TestExportReadsRecreatedSegment(t *testing.T) {
 	t.Parallel()
 	var ahead atomic.Int64
 	dir := t.TempDir()
 	now := func() time.Time { return time.Now().Add(time.Duration(ahead.Load())) }
-	agg := listen(t, openKeeping(t, dir, nil, retention{keep: 1000 * day, bytes: 1, now: now}))
+	agg := listen(t, openWithRetention(t, dir, nil, retention{keep: 1000 * day, bytes: 1, now: now}))
 	current := func() *server { return agg }
-	// With this clock, the idle node signs again at once, and not after a minute.
+	// With this clock, the idle node signs a new checkpoint at once instead of after a minute.
 	n1 := startWithClock(t, "n1", t.TempDir(), shippingTo("n1", current), now)
 	n2 := start(t, "n2", t.TempDir(), current)
 	var r receiver
 	export(t, agg.Aggregator, r.send)
+
 	n1.append(t, decisions(0, 10)...)
-	eventually(t, "the first records", func() bool { return len(r.paths("n1")) == 10 })
+	eventually(t, "the first 10 records are exported", func() bool { return len(r.paths("n1")) == 10 })
+
 	ahead.Store(int64(25 * time.Hour))
-	eventually(t, "another file", func() bool { return len(segmentsOf(t, dir, "n1")) == 2 })
+	eventually(t, "the aggregator has started a second segment", func() bool { return len(segmentsOf(t, dir, "n1")) == 2 })
 	n2.append(t, decisions(0, 1)...)
-	eventually(t, "the exporter has read on", func() bool { return len(r.paths("n2")) == 1 })
+	eventually(t, "the exporter has made another pass", func() bool { return len(r.paths("n2")) == 1 })
+
 	deleteOld(t, agg.Aggregator)
 	n1.append(t, decisions(10, 30)...)
-	eventually(t, "the last record", func() bool { return slices.Contains(r.paths("n1"), "29") })
+	eventually(t, "the last record is exported", func() bool { return slices.Contains(r.paths("n1"), "29") })
 	if got := r.paths("n1"); !slices.Equal(got, numbers(0, 30)) {
-		t.Errorf("sent %v, want 0 to 29", got)
+		t.Errorf("exported paths = %v, want 0 to 29", got)
 	}
 }
 
-func TestRetentionWaitsUntilAJumpIsConfirmed(t *testing.T) {
+func TestRetentionWaitsUntilClockJumpIsConfirmed(t *testing.T) {
 	t.Parallel()
 	dir, wall := t.TempDir(), clocktest.New()
-	agg := listen(t, openKeeping(t, dir, nil, retention{keep: 30 * day, now: wall.Now}))
+	agg := listen(t, openWithRetention(t, dir, nil, retention{keep: 30 * day, now: wall.Now}))
 	n := start(t, "n1", t.TempDir(), func() *server { return agg })
 	store := func(from int) {
 		n.append(t, decisions(from, from+3)...)
@@ -303,17 +328,18 @@ func TestRetentionWaitsUntilAJumpIsConfirmed(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	store(0)
 	for _, jump := range []time.Duration{400 * day, -400 * day} {
 		wall.Jump(jump)
 		deleteOld(t, agg.Aggregator)
-		if len(data(t, dir)) == 0 {
-			t.Fatalf("deleted after a jump of %s", jump)
+		if len(recordSegments(t, dir)) == 0 {
+			t.Fatalf("all records were deleted after a clock jump of %s, want them kept", jump)
 		}
 	}
 
-	// The file system dates files by the machine's clock, which this test cannot move. So here the machine is
-	// 45 days behind the aggregator's right time.
+	// The file system dates files by the machine's clock, which the test cannot change. Instead, the test
+	// makes the machine's clock lag 45 days behind the aggregator's correct time.
 	wall.Run(45 * day)
 	wall.Jump(-45 * day)
 	store(3)
@@ -321,7 +347,7 @@ func TestRetentionWaitsUntilAJumpIsConfirmed(t *testing.T) {
 	wall.Jump(45 * day)
 	deleteOld(t, agg.Aggregator)
 	if left := paths(t, agg.Aggregator, collect.Filter{}); len(left) < 3 {
-		t.Errorf("of what was stored while the clock was behind, %v are left", left)
+		t.Errorf("remaining records = %v, want at least the 3 that were stored while the clock was behind", left)
 	}
 
 	wall.Jump(45 * day)
@@ -329,6 +355,6 @@ func TestRetentionWaitsUntilAJumpIsConfirmed(t *testing.T) {
 	wall.Run(clock.Hold)
 	deleteOld(t, agg.Aggregator)
 	if left := paths(t, agg.Aggregator, collect.Filter{}); len(left) > 0 {
-		t.Errorf("the time is confirmed, and %v are left", left)
+		t.Errorf("remaining records after the time was confirmed = %v, want none", left)
 	}
 }

@@ -15,20 +15,23 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 )
 
-// BenchmarkScrub reports the CPU time of the process for a MiB of each kind of file, in the page cache.
+// BenchmarkScrub reports the process's CPU time per MiB for each kind of file, with the files in the page
+// cache.
 func BenchmarkScrub(b *testing.B) {
 	const records = 40_000
-	c := seeded(1)
+	c := newGenerator(1)
 	w := &writtenRun{node: "n1", run: audit.Run(c.begin.UnixMilli() << 16)}
 	for n := range records {
 		w.bodies = append(w.bodies, new(c.record("n1", n/100)).AppendJSON(nil))
 	}
-	a := newArchiving(b, func(c *collect.Config) { c.SegmentBytes = 0 })
+
+	a := newArchiveFixture(b, func(c *collect.Config) { c.SegmentBytes = 0 })
 	w.send(b, a.Aggregator, 0, records)
 	var size int64
 	for _, path := range a.files(b, ".segment") {
 		size += sizeOf(path)
 	}
+
 	measure := func(name string, read func() (int64, error)) {
 		b.Run(name, func(b *testing.B) {
 			began, bytes := cpuTime(b), int64(0)
@@ -38,6 +41,7 @@ func BenchmarkScrub(b *testing.B) {
 			b.ReportMetric((cpuTime(b)-began).Seconds()*1000/(float64(bytes)/(1<<20)), "cpu-ms/MiB")
 		})
 	}
+
 	segments := func() (int64, error) { return size, a.CheckSegments(b.Context()) }
 	measure("segment", segments)
 	a.archive(b, 2*time.Hour)
@@ -45,7 +49,7 @@ func BenchmarkScrub(b *testing.B) {
 	scrubber := a.NewCopier(collect.CopierConfig{}).NewScrubber(collect.ScrubConfig{})
 	measure("index", func() (int64, error) { return scrubber.CheckIndexFiles(b.Context()) })
 
-	a = newArchiving(b, func(c *collect.Config) { c.SegmentBytes = 1 }) // a pack for each checkpoint
+	a = newArchiveFixture(b, func(c *collect.Config) { c.SegmentBytes = 1 }) // a pack for each checkpoint
 	w.send(b, a.Aggregator, 0, 740)
 	a.archive(b, 2*time.Hour)
 	size = 0
@@ -54,7 +58,7 @@ func BenchmarkScrub(b *testing.B) {
 	}
 	measure("small packs", segments)
 
-	a = newArchiving(b, nil)
+	a = newArchiveFixture(b, nil)
 	quiet := w.checkpointAfterEach(5000)
 	dir := filepath.Join(a.dir, "n1", w.run.String())
 	if err := errors.Join(os.MkdirAll(dir, 0o700),
@@ -65,10 +69,11 @@ func BenchmarkScrub(b *testing.B) {
 	measure("segment of a quiet node", segments)
 }
 
-// checkpointAfterEach is a segment with the first records.
+// checkpointAfterEach returns a segment that contains the first records of the run, each followed by a
+// checkpoint.
 func (w *writtenRun) checkpointAfterEach(records int) []byte {
 	tree := audit.NewTree()
-	frames := stretch{audit.EdgeOf(w.run, tree)}
+	frames := runFrames{audit.EdgeOf(w.run, tree)}
 	for seq, body := range w.bodies[:records] {
 		tree.Append(audit.LeafHash(body))
 		note := must.Get(audit.Checkpoint{Mesh: "m", Node: w.node, Run: w.run, Size: tree.Size(), Root: tree.Root(),

@@ -20,17 +20,19 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// plainLog is what nodes have written, by node, as it is to be read.
-type plainLog map[string][]collect.Entry
+// referenceLog holds each node's records as a search should return them. It is the model that searches are
+// compared with.
+type referenceLog map[string][]collect.Entry
 
-// readPlainly decodes every record. Those of next year count from when they were stored, which only the
-// aggregator knows: it must have been a moment ago.
-func readPlainly(t *testing.T, a *archiving, runs []*writtenRun) plainLog {
+// newReferenceLog decodes every record. A record dated next year takes the time at which it was stored.
+// Only the aggregator knows that time, so the function checks that it is recent.
+func newReferenceLog(t *testing.T, a *archiveFixture, runs []*writtenRun) referenceLog {
 	t.Helper()
-	stored, log := map[audit.ID]time.Time{}, plainLog{}
+	stored, log := map[audit.ID]time.Time{}, referenceLog{}
 	for _, e := range entries(t, a.Aggregator, collect.Filter{}) {
 		stored[e.ID] = e.Record.Time
 	}
+
 	for _, w := range runs {
 		for seq, body := range w.bodies {
 			r, err := audit.Decode(body)
@@ -41,7 +43,7 @@ func readPlainly(t *testing.T, a *archiving, runs []*writtenRun) plainLog {
 			if r = a.writer(w.node).Read(r); time.Until(r.Time) > time.Hour {
 				r = r.With("node_time", r.Time.Format(time.RFC3339Nano))
 				if r.Time = stored[id]; time.Since(r.Time).Abs() > 30*time.Minute {
-					t.Fatalf("%s of next year counts as of %s", id, r.Time)
+					t.Fatalf("record %s, dated next year, has the time %s; want the time at which it was stored", id, r.Time)
 				}
 			}
 			log[w.node] = append(log[w.node], collect.Entry{ID: id, Record: r})
@@ -61,13 +63,15 @@ func entries(t *testing.T, a *collect.Aggregator, f collect.Filter) (all []colle
 	return all
 }
 
-// scan looks at every record, and merges the nodes by time: from the end if the newest are wanted.
-func (log plainLog) scan(f collect.Filter) (out []collect.Entry) {
+// scan applies the filter to every record, and merges the nodes' results by time. It starts from the end if
+// the filter asks for the newest records.
+func (log referenceLog) scan(f collect.Filter) (out []collect.Entry) {
 	var lists [][]*collect.Entry
 	matches, direction, selects := 0, 1, collect.Selects(f)
 	if f.Newest && f.Limit > 0 {
 		direction = -1
 	}
+
 	for _, all := range log {
 		var list []*collect.Entry
 		for i := range all {
@@ -80,6 +84,7 @@ func (log plainLog) scan(f collect.Filter) (out []collect.Entry) {
 		}
 		lists = append(lists, list)
 	}
+
 	for range min(matches, cmp.Or(f.Limit, matches)) {
 		lists = slices.DeleteFunc(lists, func(l []*collect.Entry) bool { return len(l) == 0 })
 		slices.SortFunc(lists, func(x, y []*collect.Entry) int {
@@ -89,6 +94,7 @@ func (log plainLog) scan(f collect.Filter) (out []collect.Entry) {
 			out[len(out)-1].Matches = uint64(matches)
 		}
 	}
+
 	if direction < 0 {
 		slices.Reverse(out)
 	}
@@ -99,19 +105,21 @@ func sameEntry(x, y collect.Entry) bool {
 	return x.ID == y.ID && x.Matches == y.Matches && string(x.Record.AppendJSON(nil)) == string(y.Record.AppendJSON(nil))
 }
 
-func brief(all []collect.Entry) (out []string) {
+func summarizeEntries(all []collect.Entry) (out []string) {
 	for _, e := range all[:min(len(all), 10)] {
 		out = append(out, fmt.Sprint(e.ID, " of ", e.Matches))
 	}
 	return out
 }
 
-// compareSummary holds Summarize against the records. It counts no copies, so those of n3 are left out.
-func (log plainLog) compareSummary(t *testing.T, a *archiving, key string, f collect.Filter) {
+// compareSummary compares Summarize with the reference log. Summarize does not count copies, so the records
+// of n3 are excluded.
+func (log referenceLog) compareSummary(t *testing.T, a *archiveFixture, key string, f collect.Filter) {
 	t.Helper()
 	req := &iapmeshv1.SummarizeRequest{ProvisioningKeys: []string{key}, From: timestamppb.New(f.From),
 		To: timestamppb.New(f.To)}
 	want, got, subjects := map[[2]string]uint64{}, map[[2]string]uint64{}, map[string]bool{}
+
 	f.ProvisioningKeys = map[string]bool{key: true}
 	for _, e := range log.scan(f) {
 		switch r := e.Record; {
@@ -128,6 +136,7 @@ func (log plainLog) compareSummary(t *testing.T, a *archiving, key string, f col
 		subjects[e.Record.Actor.Subject] = true
 	}
 	delete(subjects, "")
+
 	resp, names := must.Get(a.Summarize(t.Context(), req)), []string(nil)
 	for _, k := range resp.Keys {
 		got[[2]string{"sign-ins"}], got[[2]string{"sign-ins", "refused"}], names = k.SignIns, k.SignInsRefused, k.Subjects
@@ -136,12 +145,14 @@ func (log plainLog) compareSummary(t *testing.T, a *archiving, key string, f col
 		}
 	}
 	maps.DeleteFunc(got, func(_ [2]string, n uint64) bool { return n == 0 })
+
 	if !maps.Equal(got, want) || !slices.Equal(names, slices.Sorted(maps.Keys(subjects))) || len(resp.Checkpoints) != 2 {
-		t.Errorf("summary of %+v:\n%v, %.20q, %d checkpoints; want\n%v", f, got, names, len(resp.Checkpoints), want)
+		t.Errorf("summary for %+v:\ngot %v, subjects %.20q, %d checkpoints; want 2 checkpoints and\n%v",
+			f, got, names, len(resp.Checkpoints), want)
 	}
 }
 
-func (log plainLog) compareLastOpened(t *testing.T, a *archiving, subject, route string) {
+func (log referenceLog) compareLastOpened(t *testing.T, a *archiveFixture, subject, route string) {
 	t.Helper()
 	want, got := map[[2]string]int64{}, map[[2]string]int64{}
 	for _, e := range log.scan(collect.Filter{Kind: audit.KindDecision, Decision: audit.Allow, Route: route}) {
@@ -150,62 +161,69 @@ func (log plainLog) compareLastOpened(t *testing.T, a *archiving, subject, route
 			want[k] = max(want[k], e.Record.Time.Unix())
 		}
 	}
+
 	opened, _, err := a.LastOpened(t.Context(), subject, route)
 	for _, o := range opened {
 		got[[2]string{o.Subject, o.Route}] = o.At.Unix()
 	}
 	if err != nil || !reflect.DeepEqual(got, want) {
-		t.Errorf("last opened by %.20q, %q: %d pairs, %v; want %d", subject, route, len(got), err, len(want))
+		t.Errorf("LastOpened(%.20q, %q) differs from the reference: %d pairs, error %v; want %d pairs",
+			subject, route, len(got), err, len(want))
 	}
 }
 
-func (log plainLog) compareRefusals(t *testing.T, a *archiving, from time.Time) {
+func (log referenceLog) compareRefusals(t *testing.T, a *archiveFixture, from time.Time) {
 	t.Helper()
 	want, got := map[string]uint64{}, map[string]uint64{}
 	for _, e := range log.scan(collect.Filter{Kind: audit.KindDecision, Decision: audit.Deny, From: from}) {
 		r := e.Record
 		want[fmt.Sprint(r.Time.Unix()/60, r.Route, r.Region, cmp.Or(r.Actor.Email, r.Actor.Subject, r.SourceIP))]++
 	}
+
 	req := &iapmeshv1.SummarizeRequest{Refusals: true, Copies: true, From: timestamppb.New(from)}
 	for _, c := range must.Get(a.Summarize(t.Context(), req)).Refusals {
 		got[fmt.Sprint(c.Minute, c.Route, c.Region, c.Who)] += c.Records
 	}
 	if !maps.Equal(got, want) {
-		t.Errorf("refusals since %s: %d kinds, want %d", from, len(got), len(want))
+		t.Errorf("refusal counts since %s differ from the reference: %d groups, want %d", from, len(got), len(want))
 	}
 }
 
-func TestEveryKindOfSearchFindsWhatAPlainScanFinds(t *testing.T) {
+func TestSearchResultsMatchReferenceScan(t *testing.T) {
 	tier.LongWithoutRace(t)
 
 	t.Parallel()
 	const records = 1500
-	c, a := seeded(1), newArchiving(t, nil)
+	c, a := newGenerator(1), newArchiveFixture(t, nil)
 	runs := c.runs(records)
 	for _, w := range runs[:3] {
 		w.send(t, a.Aggregator, 0, len(w.bodies))
 	}
-	// Of n3 there are only copies, in lanes that overlap.
+
+	// The store has only copies of the records of n3, in overlapping lanes.
 	n3 := runs[3]
 	for lane, span := range map[string][2]int{"copy-1": {0, 300}, "copy-2": {250, len(n3.bodies)}, "copy-3": {40, 90}} {
-		other, dir := newArchiving(t, nil), filepath.Join("n3", n3.run.String())
+		other, dir := newArchiveFixture(t, nil), filepath.Join("n3", n3.run.String())
 		n3.send(t, other.Aggregator, span[0], span[1])
 		if err := os.CopyFS(filepath.Join(a.dir, dir, lane), os.DirFS(filepath.Join(other.dir, dir))); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	compare := func(stage string, filters int) {
-		log, found := readPlainly(t, a, runs), 0
+		log, found := newReferenceLog(t, a, runs), 0
 		for range filters {
 			f := c.filter(records)
 			got, want := entries(t, a.Aggregator, f), log.scan(f)
 			if found += min(len(want), 1); !slices.EqualFunc(got, want, sameEntry) {
-				t.Fatalf("%s: %+v finds %d records, want %d:\n%v\n%v", stage, f, len(got), len(want), brief(got), brief(want))
+				t.Fatalf("%s: filter %+v found %d records, want %d:\ngot  %v\nwant %v",
+					stage, f, len(got), len(want), summarizeEntries(got), summarizeEntries(want))
 			}
 		}
 		if found < filters/4 {
-			t.Errorf("%s: only %d of %d filters select something", stage, found, filters)
+			t.Errorf("%s: only %d of %d random filters select a record, want at least a quarter", stage, found, filters)
 		}
+
 		for range filters / 10 {
 			log.compareSummary(t, a, c.key(), collect.Filter{From: c.time(c.IntN(records) - records/2),
 				To: c.time(c.IntN(2 * records))})
@@ -215,17 +233,21 @@ func TestEveryKindOfSearchFindsWhatAPlainScanFinds(t *testing.T) {
 			}
 		}
 	}
+
 	compare("without an index", 30)
 	a.archive(t, 0)
 	compare("packs and open segments", 150)
+
 	a.archive(t, 2*time.Hour)
 	a.archive(t, 2*time.Minute)
 	packs, indexes := a.files(t, ".parquet"), a.files(t, ".index")
 	if len(packs) < 12 || len(indexes) > len(packs)-7 {
-		t.Fatalf("%d packs and %d index files: none were merged", len(packs), len(indexes))
+		t.Fatalf("got %d packs and %d index files, want at least 12 packs and at least 7 fewer index files after merging",
+			len(packs), len(indexes))
 	}
 	a.reopen(t)
 	compare("merged, after a restart", 100)
+
 	for _, path := range indexes {
 		data := must.Get(os.ReadFile(path))
 		for i := range len(data) / 2 {
@@ -236,6 +258,7 @@ func TestEveryKindOfSearchFindsWhatAPlainScanFinds(t *testing.T) {
 		}
 	}
 	compare("with a damaged index", 10)
+
 	a.archive(t, 0)
 	a.noProxy.Store(true)
 	compare("with an index that believed too much of n2", 10)

@@ -11,7 +11,7 @@ import (
 
 func TestQueryByDeviceRegionAndResult(t *testing.T) {
 	t.Parallel()
-	a := newArchiving(t, func(c *collect.Config) {
+	a := newArchiveFixture(t, func(c *collect.Config) {
 		c.Writer = func(node string) *audit.Writer {
 			return &audit.Writer{Node: node, Region: "eu", Control: true, Proxy: true}
 		}
@@ -26,7 +26,7 @@ func TestQueryByDeviceRegionAndResult(t *testing.T) {
 		{Kind: audit.KindDecision, Decision: audit.Deny, Reason: "over the route's rate limit of 1/h"},
 		{Kind: audit.KindRefusals, Refusals: &audit.Span{Count: 7, Reason: "rate_limited"}},
 	}
-	for len(records) < 1000 { // so that the segment is closed
+	for len(records) < 1000 { // enough records to close the segment
 		records = append(records, audit.Record{Kind: audit.KindDecision, Decision: audit.Allow, Status: 429})
 	}
 
@@ -51,7 +51,8 @@ func TestQueryByDeviceRegionAndResult(t *testing.T) {
 
 			var got countingStream
 			if err := a.Query(req, &got); err != nil || got.sent != want || got.matches != want {
-				t.Errorf("%s, %v: %d records, %d matches, want %d: %v", stored, req, got.sent, got.matches, want, err)
+				t.Errorf("%s, query %v: got %d records and %d matches, want %d of each; error: %v",
+					stored, req, got.sent, got.matches, want, err)
 			}
 		}
 	}
@@ -59,7 +60,7 @@ func TestQueryByDeviceRegionAndResult(t *testing.T) {
 
 	a.archive(t, 48*time.Hour)
 	if len(a.files(t, ".parquet")) == 0 {
-		t.Fatal("there is no pack")
+		t.Fatal("Archive created no pack, want at least one")
 	}
 	check("packs")
 }

@@ -19,29 +19,31 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// archiving is an aggregator with small segments, whose clock and knowledge a test can change.
-type archiving struct {
+// archiveFixture is an aggregator with small segments. Tests can change its clock and its knowledge of the
+// nodes' roles.
+type archiveFixture struct {
 	*collect.Aggregator
 	dir      string
 	convert  atomic.Bool
-	ahead    atomic.Int64 // its clock
-	noProxy  atomic.Bool  // it believes that n2 is no proxy
+	ahead    atomic.Int64 // offset of the aggregator's clock
+	noProxy  atomic.Bool  // if true, the aggregator does not consider n2 a proxy
 	settings func(*collect.Config)
 }
 
-func newArchiving(t testing.TB, settings func(*collect.Config)) *archiving {
+func newArchiveFixture(t testing.TB, settings func(*collect.Config)) *archiveFixture {
 	t.Helper()
-	a := &archiving{dir: t.TempDir(), settings: settings}
+	a := &archiveFixture{dir: t.TempDir(), settings: settings}
 	a.reopen(t)
 	t.Cleanup(func() { a.Close() })
 	return a
 }
 
-func (a *archiving) reopen(t testing.TB) {
+func (a *archiveFixture) reopen(t testing.TB) {
 	t.Helper()
 	if a.Aggregator != nil {
 		a.Close()
 	}
+
 	cfg := collect.Config{Dir: a.dir, Mesh: "m", Node: "agg", Signer: audit.SignWith(key("agg")), NodeKey: public,
 		SegmentBytes: 40 << 10, Convert: a.convert.Load, Writer: a.writer,
 		Now: func() time.Time { return time.Now().Add(time.Duration(a.ahead.Load())) },
@@ -51,19 +53,20 @@ func (a *archiving) reopen(t testing.TB) {
 	if a.settings != nil {
 		a.settings(&cfg)
 	}
+
 	var err error
 	if a.Aggregator, err = collect.Open(cfg); err != nil {
 		t.Fatal(err)
 	}
 }
 
-func (a *archiving) writer(node string) *audit.Writer {
+func (a *archiveFixture) writer(node string) *audit.Writer {
 	return &audit.Writer{Node: node, Region: "region-" + node, ProvisioningKey: "key-" + node,
 		Proxy: node != "n2" || !a.noProxy.Load()}
 }
 
-// archive converts all that is due after some more time.
-func (a *archiving) archive(t testing.TB, after time.Duration) {
+// archive enables conversion, advances the clock, and converts all segments that are then due.
+func (a *archiveFixture) archive(t testing.TB, after time.Duration) {
 	t.Helper()
 	a.convert.Store(true)
 	a.ahead.Add(int64(after))
@@ -72,8 +75,8 @@ func (a *archiving) archive(t testing.TB, after time.Duration) {
 	}
 }
 
-// files are those of the store with a suffix.
-func (a *archiving) files(t testing.TB, suffix string) (all []string) {
+// files returns the paths in the store that end with suffix.
+func (a *archiveFixture) files(t testing.TB, suffix string) (all []string) {
 	t.Helper()
 	if err := filepath.WalkDir(a.dir, func(path string, _ os.DirEntry, err error) error {
 		if strings.HasSuffix(path, suffix) {
@@ -86,22 +89,24 @@ func (a *archiving) files(t testing.TB, suffix string) (all []string) {
 	return all
 }
 
-// writtenRun is what a node has written in one run.
+// writtenRun holds the records that a node has written in one run.
 type writtenRun struct {
 	node   string
 	run    audit.Run
 	bodies [][]byte
 }
 
-// send ships the records from ≤ seq < to, with a checkpoint after every few.
+// send ships the records with from ≤ seq < to, with a checkpoint after every 37 records and after the last
+// one.
 func (w *writtenRun) send(t testing.TB, a *collect.Aggregator, from, to int) {
 	t.Helper()
 	tree, name := audit.NewTree(), w.run.String()
 	for _, body := range w.bodies[:from] {
 		tree.Append(audit.LeafHash(body))
 	}
+
 	frames := audit.AppendFrame(nil, audit.EdgeOf(w.run, tree))
-	now := time.Now().Truncate(time.Second) // so a note has the same length each time, and so has a segment
+	now := time.Now().Truncate(time.Second) // whole seconds keep the length of checkpoints, and so of segments, constant
 	var in []*iapmeshv1.ShipRequest
 	for seq := from; seq < to; seq++ {
 		frames = audit.AppendFrame(frames, audit.Frame{Run: w.run, Seq: uint64(seq), Body: w.bodies[seq]})
@@ -117,21 +122,22 @@ func (w *writtenRun) send(t testing.TB, a *collect.Aggregator, from, to int) {
 				Checkpoint: &iapmeshv1.ShipCheckpoint{Run: name, Note: note}}})
 		frames = nil
 	}
-	if _, acks, err := say(a, w.node, in...); len(acks) != len(in)/2 {
-		t.Fatalf("%d of %d checkpoints are acknowledged: %v", len(acks), len(in)/2, err)
+
+	if _, acks, err := shipMessages(a, w.node, in...); len(acks) != len(in)/2 {
+		t.Fatalf("acknowledged checkpoints = %d, want %d; error: %v", len(acks), len(in)/2, err)
 	}
 }
 
-// chance makes records and filters from few values, so that they meet.
-type chance struct {
+// generator makes random records and filters. It draws from few values, so that the filters often match.
+type generator struct {
 	*rand.Rand
 	begin time.Time
 }
 
-func pick[T any](c chance, among ...T) T { return among[c.IntN(len(among))] }
+func pick[T any](c generator, among ...T) T { return among[c.IntN(len(among))] }
 
-// sometimes returns one of the values in one of n cases, else the zero value.
-func sometimes[T any](c chance, n int, among ...T) (v T) {
+// sometimes returns one of the values with probability 1/n, and the zero value otherwise.
+func sometimes[T any](c generator, n int, among ...T) (v T) {
 	if c.IntN(n) == 0 {
 		return pick(c, among...)
 	}
@@ -140,31 +146,33 @@ func sometimes[T any](c chance, n int, among ...T) (v T) {
 
 var veryLong = strings.Repeat("x", 1100)
 
-func (c chance) subject() string {
+func (c generator) subject() string {
 	if c.IntN(60) == 0 {
 		return pick(c, veryLong, "okta/\x00\"", "ana@example.com")
 	}
 	return pick(c, "okta/1", "okta/12", "okta/2", "saml/ü", "")
 }
 
-func (c chance) email() string {
+func (c generator) email() string {
 	return pick(c, "ana@example.com", "Ana@Example.com", "\u212aim@example.com", "kim@example.com", "JÜ@b.de", "")
 }
 
-func (c chance) route() string {
+func (c generator) route() string {
 	return pick(c, "billing", "bill", "wiki", "", fmt.Sprint("r", c.IntN(30)))
 }
 
-func (c chance) id() string {
+func (c generator) id() string {
 	return pick(c, fmt.Sprintf("%08x", c.IntN(20)), "abc") + pick(c, "", "-1", "-12")
 }
 
-func (c chance) key() string { return pick(c, "key-n1", "key-n2", "key-n3", "old") }
+func (c generator) key() string { return pick(c, "key-n1", "key-n2", "key-n3", "old") }
 
-func (c chance) time(n int) time.Time { return c.begin.Add(time.Duration(n) * 300 * time.Millisecond) }
+func (c generator) time(n int) time.Time {
+	return c.begin.Add(time.Duration(n) * 300 * time.Millisecond)
+}
 
-// record is the nth one that any node writes.
-func (c chance) record(node string, n int) audit.Record {
+// record returns a random record for the node, timed as the nth record across all nodes.
+func (c generator) record(node string, n int) audit.Record {
 	r := audit.Record{Time: c.time(n).Add(time.Duration(c.IntN(2000))), RequestID: c.id(), Route: c.route(),
 		Kind: pick(c, audit.KindDecision, audit.KindDecision, audit.KindDecision, audit.KindSignIn,
 			audit.KindOutcome, audit.KindAdmin),
@@ -175,6 +183,7 @@ func (c chance) record(node string, n int) audit.Record {
 			"10.0.0.0/24", "none", ""),
 		Actor: audit.Actor{Subject: c.subject(), Email: c.email(), SessionID: c.id(),
 			ProvisioningKey: pick(c, "key-"+node, "key-"+node, "key-"+node, c.key()), MintingProvisioningKey: c.key()}}
+
 	switch c.IntN(100) {
 	case 0:
 		r.Time = r.Time.Add(-time.Minute)
@@ -184,7 +193,7 @@ func (c chance) record(node string, n int) audit.Record {
 	return r
 }
 
-func (c chance) filter(records int) collect.Filter {
+func (c generator) filter(records int) collect.Filter {
 	f := collect.Filter{
 		User: sometimes(c, 5, c.subject(), c.email(), "jü@B.DE"), Route: sometimes(c, 6, c.route()),
 		Decision: sometimes(c, 6, audit.Allow, audit.Deny), Node: sometimes(c, 8, "n1", "n2", "n9"),
@@ -196,6 +205,7 @@ func (c chance) filter(records int) collect.Filter {
 		ProvisioningKeys: sometimes(c, 8, map[string]bool{c.key(): true, c.key(): true}),
 		Routes:           sometimes(c, 8, map[string]bool{}),
 	}
+
 	for n := pick(c, 2, 100); f.Routes != nil && n > 0; n-- {
 		f.Routes[c.route()] = true
 	}
@@ -205,11 +215,12 @@ func (c chance) filter(records int) collect.Filter {
 	return f
 }
 
-// runs makes the logs of three nodes, of which one has started twice.
-func (c chance) runs(records int) []*writtenRun {
+// runs generates the logs of three nodes. Node n1 has two runs.
+func (c generator) runs(records int) []*writtenRun {
 	first := audit.Run(c.begin.UnixMilli() << 16)
 	runs := []*writtenRun{{node: "n1", run: first}, {node: "n1", run: first + 1}, {node: "n2", run: first},
 		{node: "n3", run: first}}
+
 	for n := range records {
 		w := pick(c, runs[2*n/records], runs[2], runs[3])
 		body := new(c.record(w.node, n)).AppendJSON(nil)
@@ -221,6 +232,6 @@ func (c chance) runs(records int) []*writtenRun {
 	return runs
 }
 
-func seeded(seed uint64) chance {
-	return chance{rand.New(rand.NewPCG(seed, 28)), time.Now().Add(-10 * time.Minute).Truncate(time.Second).UTC()}
+func newGenerator(seed uint64) generator {
+	return generator{rand.New(rand.NewPCG(seed, 28)), time.Now().Add(-10 * time.Minute).Truncate(time.Second).UTC()}
 }

@@ -13,7 +13,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// countingStream counts the answer to a query.
+// countingStream counts the responses to a query, and keeps the last reported number of matches.
 type countingStream struct {
 	grpc.ServerStream
 	sent, matches uint64
@@ -26,9 +26,9 @@ func (s *countingStream) Send(r *iapmeshv1.QueryResponse) error {
 	return nil
 }
 
-func TestQueriesOmitRecordsOfSearches(t *testing.T) {
+func TestQueriesOmitSearchRecordsByDefault(t *testing.T) {
 	t.Parallel()
-	a := newArchiving(t, func(c *collect.Config) {
+	a := newArchiveFixture(t, func(c *collect.Config) {
 		c.Writer = func(node string) *audit.Writer { return &audit.Writer{Node: node, Control: true} }
 	})
 	written, now := &writtenRun{node: "n1", run: run}, time.Now()
@@ -39,7 +39,7 @@ func TestQueriesOmitRecordsOfSearches(t *testing.T) {
 	}
 
 	add("apply")
-	for range 500 { // so that the segment is closed
+	for range 500 { // enough records to close the segment
 		add(audit.ActionSearch)
 	}
 	written.send(t, a.Aggregator, 0, len(written.bodies))
@@ -53,7 +53,7 @@ func TestQueriesOmitRecordsOfSearches(t *testing.T) {
 			{Kind: "search"}:                  500,
 			{Kind: "search", Text: "dev/bob"}: 0,
 
-			// This is how "verify audit --full" looks for a record, also in release 0.4.
+			// "verify audit --full" looks up a record with queries like these, including in release 0.4.
 			{Kind: "admin", From: from, To: to}:     501,
 			{User: "admin/ana", From: from, To: to}: 501,
 		} {
@@ -61,7 +61,8 @@ func TestQueriesOmitRecordsOfSearches(t *testing.T) {
 
 			var got countingStream
 			if err := a.Query(req, &got); err != nil || got.sent != want || got.matches != want {
-				t.Errorf("%s, %v: %d records, %d matches, want %d: %v", stored, req, got.sent, got.matches, want, err)
+				t.Errorf("%s, query %v: got %d records and %d matches, want %d of each; error: %v",
+					stored, req, got.sent, got.matches, want, err)
 			}
 		}
 	}
@@ -69,7 +70,7 @@ func TestQueriesOmitRecordsOfSearches(t *testing.T) {
 
 	a.archive(t, 48*time.Hour)
 	if len(a.files(t, ".parquet")) == 0 {
-		t.Fatal("there is no pack")
+		t.Fatal("Archive created no pack, want at least one")
 	}
 	check("packs")
 }

@@ -9,9 +9,9 @@ import (
 	"github.com/iapmesh/iapmesh/audit/collect"
 )
 
-func TestSearchFindsAFleetServer(t *testing.T) {
+func TestSearchFindsFleetServerByName(t *testing.T) {
 	t.Parallel()
-	a, written := newArchiving(t, nil), &writtenRun{node: "n1", run: run}
+	a, written := newArchiveFixture(t, nil), &writtenRun{node: "n1", run: run}
 	add := func(kind audit.Kind, server, event string) {
 		r := audit.Record{Kind: kind, Time: time.Now(), Route: "prod", Host: server + ".ssh.example.com:22",
 			Detail: map[string]string{"server": server, "account": "deploy", "event": event}}
@@ -20,7 +20,7 @@ func TestSearchFindsAFleetServer(t *testing.T) {
 
 	add(audit.KindDecision, "web-5", "")
 	add(audit.KindOutcome, "web-5", "command")
-	for range 400 { // so that the segment is closed
+	for range 400 { // enough records to close the segment
 		add(audit.KindDecision, "web-50", "")
 	}
 	written.send(t, a.Aggregator, 0, len(written.bodies))
@@ -32,7 +32,8 @@ func TestSearchFindsAFleetServer(t *testing.T) {
 				found := entries(t, a.Aggregator, f)
 				isWanted := func(e collect.Entry) bool { return e.ID.Seq == want && e.Matches == 1 }
 				if len(found) != 1 || !slices.ContainsFunc(found, isWanted) {
-					t.Errorf("%s, %q, kind %q: found %+v", stored, text, kind, found)
+					t.Errorf("%s, search for %q with kind %q: found %+v, want record %d as the only match",
+						stored, text, kind, found, want)
 				}
 			}
 		}
@@ -41,7 +42,7 @@ func TestSearchFindsAFleetServer(t *testing.T) {
 
 	a.archive(t, 48*time.Hour)
 	if len(a.files(t, ".parquet")) == 0 {
-		t.Fatal("there is no pack")
+		t.Fatal("Archive created no pack, want at least one")
 	}
 	check("packs")
 }

@@ -16,8 +16,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// storeOf is an aggregator that holds the log of n1: these records, under one checkpoint.
-func storeOf(t *testing.T, records ...audit.Record) *collect.Aggregator {
+// aggregatorWithRecords returns an aggregator that stores the given records as the log of n1, under one
+// checkpoint.
+func aggregatorWithRecords(t *testing.T, records ...audit.Record) *collect.Aggregator {
 	t.Helper()
 	a, err := collect.Open(collect.Config{
 		Dir: t.TempDir(), Mesh: "m", Node: "agg", Signer: audit.SignWith(key("agg")), NodeKey: public,
@@ -27,18 +28,19 @@ func storeOf(t *testing.T, records ...audit.Record) *collect.Aggregator {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { a.Close() })
+
 	var bodies []string
 	for _, r := range records {
 		bodies = append(bodies, string(r.AppendJSON(nil)))
 	}
-	h := newHistory("n1", bodies...)
-	if _, answers, err := say(a, "n1", h.framesMessage(), h.note(t, "n1")); len(answers) != 1 {
-		t.Fatalf("%v, %v", answers, err)
+	h := newHandmadeLog("n1", bodies...)
+	if _, answers, err := shipMessages(a, "n1", h.framesMessage(), h.checkpointMessage(t, "n1")); len(answers) != 1 {
+		t.Fatalf("shipping the records: replies %v, error %v; want one reply", answers, err)
 	}
 	return a
 }
 
-func TestASummaryCountsWhatWasDoneUnderAKey(t *testing.T) {
+func TestSummarizeCountsActivityPerProvisioningKey(t *testing.T) {
 	t.Parallel()
 	start := time.Now().UTC().Truncate(time.Second)
 	decided := func(second int, route, decision, serving, minting, subject string) audit.Record {
@@ -46,18 +48,20 @@ func TestASummaryCountsWhatWasDoneUnderAKey(t *testing.T) {
 			Route: route, Decision: decision,
 			Actor: audit.Actor{Subject: subject, ProvisioningKey: serving, MintingProvisioningKey: minting}}
 	}
+
 	signIn := func(decision, by string) audit.Record {
 		r := decided(15, "", decision, "k1", "k1", "dev/ana")
 		r.Kind, r.Detail = audit.KindSignIn, map[string]string{"by": by}
 		return r
 	}
-	a := storeOf(t,
+
+	a := aggregatorWithRecords(t,
 		decided(9, "billing", audit.Allow, "k1", "k1", "dev/early"),
 		decided(10, "billing", audit.Allow, "k1", "k1", "dev/ana"),
 		decided(11, "billing", audit.Allow, "k1", "k2", "dev/bob"),
 		decided(12, "billing", audit.Deny, "k1", "k2", "dev/bob"),
 		decided(13, "echo", audit.Allow, "k3", "k1", "dev/ana"),
-		decided(14, "k1", audit.Allow, "k3", "k3", "dev/k1"), // its id, but not as a key
+		decided(14, "k1", audit.Allow, "k3", "k3", "dev/k1"), // contains "k1", but not as a provisioning key
 		signIn(audit.Allow, "provider"), signIn(audit.Allow, "host"), signIn(audit.Deny, ""),
 		decided(100, "billing", audit.Allow, "k1", "k1", "dev/late"),
 	)
@@ -85,21 +89,22 @@ func TestASummaryCountsWhatWasDoneUnderAKey(t *testing.T) {
 		}},
 	}
 	if diff := cmp.Diff(want, got.Keys, protocmp.Transform()); diff != "" {
-		t.Error(diff)
+		t.Errorf("key activity differs (-want +got):\n%s", diff)
 	}
+
 	node, _ := public("n1")
 	aggregator, _ := public("agg")
 	checkpoint, err := audit.OpenCheckpoint(got.Checkpoints["n1"], "n1", node)
 	if err != nil || checkpoint.Size != 10 {
-		t.Errorf("checkpoint at %d: %v", checkpoint.Size, err)
+		t.Errorf("checkpoint in the summary: size %d, error %v; want size 10", checkpoint.Size, err)
 	}
 	if _, err := audit.VerifyCountersignature(got.Checkpoints["n1"], "agg", aggregator); err != nil {
-		t.Error(err)
+		t.Errorf("the checkpoint in the summary has no valid countersignature: %v", err)
 	}
 }
 
-// A stolen node names as many routes and users as it likes.
-func TestASummaryIsBounded(t *testing.T) {
+// A compromised node can write any number of distinct routes and users, so the summary must limit both.
+func TestSummarizeLimitsRoutesAndSubjects(t *testing.T) {
 	t.Parallel()
 	const n = 4200
 	records := make([]audit.Record, n)
@@ -109,7 +114,7 @@ func TestASummaryIsBounded(t *testing.T) {
 			Actor:    audit.Actor{Subject: fmt.Sprint("dev/", i), ProvisioningKey: "k1"}}
 	}
 
-	got, err := storeOf(t, records...).Summarize(t.Context(),
+	got, err := aggregatorWithRecords(t, records...).Summarize(t.Context(),
 		&iapmeshv1.SummarizeRequest{ProvisioningKeys: []string{"k1"}})
 	if err != nil {
 		t.Fatal(err)
@@ -120,24 +125,26 @@ func TestASummaryIsBounded(t *testing.T) {
 		sum += d.Records
 	}
 	if len(k.Decisions) != 4097 || k.Decisions[0].Route != "" || sum != n {
-		t.Errorf("%d counts, the first of route %q, %d in all", len(k.Decisions), k.Decisions[0].Route, sum)
+		t.Errorf("got %d decision counts, the first for route %q, %d records in total; want 4097, the empty overflow route and 4200",
+			len(k.Decisions), k.Decisions[0].Route, sum)
 	}
 	if len(k.Subjects) != 1000 || !k.MoreSubjects {
-		t.Errorf("%d subjects, more: %t", len(k.Subjects), k.MoreSubjects)
+		t.Errorf("subjects = %d, MoreSubjects = %t; want 1000 and true", len(k.Subjects), k.MoreSubjects)
 	}
 }
 
 func TestSummarizeRefusesBadRequests(t *testing.T) {
 	t.Parallel()
-	a := storeOf(t)
+	a := aggregatorWithRecords(t)
 	many := make([]string, 1025)
 	for i := range many {
 		many[i] = fmt.Sprint("k", i)
 	}
+
 	for name, keys := range map[string][]string{"no key": nil, "an empty key": {"k1", ""}, "too many": many} {
 		_, err := a.Summarize(t.Context(), &iapmeshv1.SummarizeRequest{ProvisioningKeys: keys})
 		if !fault.Is(fault.FromStatus(err), fault.Invalid) {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: got error %v, want Invalid", name, err)
 		}
 	}
 }

@@ -9,13 +9,14 @@ import (
 	"github.com/iapmesh/iapmesh/audit/export"
 )
 
-func TestOnlyAnExportThatAsksGetsContent(t *testing.T) {
+func TestExportIncludesContentOnlyIfConfigured(t *testing.T) {
 	t.Parallel()
 	e := entry(0)
 	e.Record.SetContent([]byte("secret"))
+
 	for _, asks := range []bool{false, true} {
 		var lines strings.Builder
-		got := receive(t, func(http.ResponseWriter, *http.Request, string) {})
+		got := newReceiver(t, func(http.ResponseWriter, *http.Request, string) {})
 		ocsf, otlp := got.config, got.config
 		ocsf.OCSF, otlp.OTLP = got.url, got.url
 		for _, c := range []export.Config{ocsf, otlp, {Stdout: true}} {
@@ -24,16 +25,18 @@ func TestOnlyAnExportThatAsksGetsContent(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		for _, body := range append(got.bodies, lines.String()) {
 			if strings.Contains(body, "c2VjcmV0") != asks || strings.Contains(body, e.Record.Content.Salt) != asks ||
 				!strings.Contains(body, e.Record.ContentHash) {
-				t.Errorf("content: %t: %s", asks, body)
+				t.Errorf("Content=%t: exported %s, want the hash always, and the content and salt only if Content is set",
+					asks, body)
 			}
 		}
 	}
 }
 
-func TestNoExportGetsTheFullTextOfAStatement(t *testing.T) {
+func TestExportNeverIncludesFullStatementText(t *testing.T) {
 	t.Parallel()
 	e := entry(0)
 	e.Record.Detail = map[string]string{"event": "full_text"}

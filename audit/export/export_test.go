@@ -34,7 +34,7 @@ func entry(seq uint64) collect.Entry {
 const line0 = `{"id":"px-1/01988f0e5a3c9d21/0","record":{"kind":"decision","time":"2026-03-01T12:00:00Z",` +
 	`"path":"/a\nb"}}` + "\n"
 
-func TestLinesAreAppendedToTheFile(t *testing.T) {
+func TestFileExportAppendsAcrossRotationAndTruncation(t *testing.T) {
 	t.Parallel()
 	path := filepath.Join(t.TempDir(), "audit.jsonl")
 	send := export.New(export.Config{File: path}, io.Discard, nil)
@@ -48,18 +48,20 @@ func TestLinesAreAppendedToTheFile(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	line := func(seq string) string { return strings.Replace(line0, "/0\"", "/"+seq+"\"", 1) }
 	expect := func(path, want string) {
 		t.Helper()
 		if got, err := os.ReadFile(path); err != nil || string(got) != want {
-			t.Errorf("%s: %q, %v, want %q", filepath.Base(path), got, err, want)
+			t.Errorf("file %s contains %q (error %v), want %q", filepath.Base(path), got, err, want)
 		}
 	}
+
 	write(0, 1)
 	write(2)
 	expect(path, line("0")+line("1")+line("2"))
 	if info, err := os.Stat(path); err != nil || info.Mode() != 0o600 {
-		t.Errorf("mode %v, %v", info.Mode(), err)
+		t.Errorf("file mode = %v, error %v; want 0600", info.Mode(), err)
 	}
 
 	if err := os.Rename(path, path+".1"); err != nil {
@@ -69,49 +71,52 @@ func TestLinesAreAppendedToTheFile(t *testing.T) {
 	expect(path, line("3"))
 	expect(path+".1", line("0")+line("1")+line("2"))
 
-	if err := os.Truncate(path, 20); err != nil { // a power cut
+	if err := os.Truncate(path, 20); err != nil { // simulates a power cut in the middle of a line
 		t.Fatal(err)
 	}
 	write(3)
 	expect(path, line("3")[:20]+"\n"+line("3"))
 }
 
-func TestAFileThatCannotBeWrittenIsAnError(t *testing.T) {
+func TestFileExportFailsForUnwritablePath(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	pipe := filepath.Join(dir, "pipe")
 	if err := unix.Mkfifo(pipe, 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	for name, path := range map[string]string{
 		"no directory": filepath.Join(dir, "none", "audit.jsonl"), "a directory": dir, "a pipe": pipe,
 	} {
 		if err := export.New(export.Config{File: path}, io.Discard, nil)(t.Context(),
 			[]collect.Entry{entry(0)}); err == nil || !strings.Contains(err.Error(), path) {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: got error %v, want one that names the path", name, err)
 		}
 	}
 }
 
-func TestStandardOutput(t *testing.T) {
+func TestStdoutExportWritesJSONLinesAndHonorsCancellation(t *testing.T) {
 	t.Parallel()
 	var out bytes.Buffer
 	if err := export.New(export.Config{Stdout: true}, &out, nil)(t.Context(), []collect.Entry{entry(0)}); err != nil ||
 		out.String() != line0 || !json.Valid(out.Bytes()) {
-		t.Errorf("%q, %v, want %q", out.String(), err, line0)
+		t.Errorf("output = %q, error %v; want %q", out.String(), err, line0)
 	}
+
 	ctx, cancel := context.WithCancel(t.Context())
-	r, w := io.Pipe() // nobody reads it
+	r, w := io.Pipe() // the pipe has no reader, so writes block
 	defer r.Close()
 	cancel()
 	if err := export.New(export.Config{Stdout: true}, w, nil)(ctx, []collect.Entry{entry(0)}); !errors.Is(err,
 		context.Canceled) {
-		t.Errorf("nobody reads: %v", err)
+		t.Errorf("export to a blocked pipe with a canceled context: got error %v, want context.Canceled", err)
 	}
 }
 
-// A pipe without a reader is an error. By default it ends the process, if it is standard output.
-func TestTheProcessGoesOnIfNobodyReadsStandardOutput(t *testing.T) {
+// Writing to a closed pipe must return an error. By default, it would kill the process if the pipe is
+// standard output.
+func TestStdoutExportSurvivesBrokenPipe(t *testing.T) {
 	const child = "IAPMESH_TEST_EXPORTS_TO_STDOUT"
 	if os.Getenv(child) != "" {
 		err := export.New(export.Config{Stdout: true}, os.Stdout, nil)(t.Context(), []collect.Entry{entry(0)})
@@ -120,6 +125,7 @@ func TestTheProcessGoesOnIfNobodyReadsStandardOutput(t *testing.T) {
 		}
 		os.Exit(0)
 	}
+
 	t.Parallel()
 	r, w, err := os.Pipe()
 	if err != nil {
@@ -127,24 +133,27 @@ func TestTheProcessGoesOnIfNobodyReadsStandardOutput(t *testing.T) {
 	}
 	defer w.Close()
 	r.Close()
+
 	process := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^"+t.Name()+"$")
 	process.Env, process.Stdout = append(os.Environ(), child+"=1"), w
 	if err := process.Run(); err != nil {
-		t.Errorf("the process ended: %v", err)
+		t.Errorf("the child process failed, want it to get EPIPE and exit with 0: %v", err)
 	}
 }
 
-// tlsServer accepts connections with a certificate for 127.0.0.1, which is in caFile.
+// tlsServer listens with a certificate for 127.0.0.1, and writes that certificate to caFile.
 func tlsServer(t *testing.T, clients tls.ClientAuthType) (l net.Listener, caFile string) {
 	t.Helper()
-	https := httptest.NewTLSServer(nil) // for its certificate
+	https := httptest.NewTLSServer(nil) // started only for its certificate
 	defer https.Close()
 	config := &tls.Config{Certificates: https.TLS.Certificates, ClientAuth: clients}
+
 	l, err := tls.Listen("tcp", "127.0.0.1:0", config)
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { l.Close() })
+
 	caFile = filepath.Join(t.TempDir(), "ca.pem")
 	if err := os.WriteFile(caFile, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE",
 		Bytes: https.Certificate().Raw}), 0o600); err != nil {
@@ -153,7 +162,7 @@ func tlsServer(t *testing.T, clients tls.ClientAuthType) (l net.Listener, caFile
 	return l, caFile
 }
 
-func TestSyslog(t *testing.T) {
+func TestSyslogExportFormatsAndFramesMessages(t *testing.T) {
 	t.Parallel()
 	l, caFile := tlsServer(t, tls.NoClientCert)
 	received := make(chan string, 1)
@@ -163,11 +172,12 @@ func TestSyslog(t *testing.T) {
 			if err != nil {
 				return
 			}
-			text, _ := io.ReadAll(conn) // to the sender's close_notify
+			text, _ := io.ReadAll(conn) // reads until the sender's close_notify
 			conn.Close()
 			received <- string(text)
 		}
 	}()
+
 	denied, strange := entry(1), entry(2)
 	denied.Record.Decision = audit.Deny
 	strange.Record.Kind = "x] <1>1 "
@@ -176,28 +186,30 @@ func TestSyslog(t *testing.T) {
 	if err := send(t.Context(), []collect.Entry{entry(0), denied, strange}); err != nil {
 		t.Fatal(err)
 	}
+
 	var messages []string
 	for rest := <-received; rest != ""; {
 		length, after, _ := strings.Cut(rest, " ")
 		n, err := strconv.Atoi(length)
 		if err != nil || n > len(after) {
-			t.Fatalf("no length before %q", rest)
+			t.Fatalf("the message %q has no valid length prefix", rest)
 		}
 		messages, rest = append(messages, after[:n]), after[n:]
 	}
+
 	const head = "1 2026-03-01T12:00:00.000000Z px-1 iapmesh 01988f0e5a3c9d21 "
 	if want := "<110>" + head + "decision - " + strings.TrimSpace(line0); messages[0] != want {
-		t.Errorf("%q, want %q", messages[0], want)
+		t.Errorf("first message = %q, want %q", messages[0], want)
 	}
 	for i, want := range []string{"<110>" + head + "decision - {", "<108>" + head + "decision - {",
 		"<110>" + head + "- - {"} {
 		if !strings.HasPrefix(messages[i], want) {
-			t.Errorf("message %d: %q, want %q first", i, messages[i], want)
+			t.Errorf("message %d = %q, want the prefix %q", i, messages[i], want)
 		}
 	}
 }
 
-func TestSyslogReceiversThatDoNotTakeTheRecords(t *testing.T) {
+func TestSyslogExportReportsReceiverFailures(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		clients tls.ClientAuthType
@@ -216,6 +228,7 @@ func TestSyslogReceiversThatDoNotTakeTheRecords(t *testing.T) {
 			if tc.noCA {
 				caFile = ""
 			}
+
 			ctx, cancel := context.WithCancel(t.Context())
 			defer cancel()
 			go func() {
@@ -231,15 +244,17 @@ func TestSyslogReceiversThatDoNotTakeTheRecords(t *testing.T) {
 					tc.serve(conn)
 				}
 			}()
-			many := make([]collect.Entry, 20_000) // more than the buffers of a connection hold
+
+			many := make([]collect.Entry, 20_000) // more than the connection's buffers can hold
 			for i := range many {
 				many[i] = entry(uint64(i))
 			}
+
 			err := export.New(export.Config{Syslog: l.Addr().String(),
 				TLS: export.TLS{CAFile: caFile}}, nil, nil)(ctx, many)
 			if !fault.Is(err, fault.Unavailable) || !strings.Contains(err.Error(), l.Addr().String()) ||
 				!strings.Contains(err.Error(), tc.want) {
-				t.Errorf("%v, want %q", err, tc.want)
+				t.Errorf("send: got error %v, want Unavailable with the receiver's address and %q", err, tc.want)
 			}
 		})
 	}

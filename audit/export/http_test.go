@@ -22,15 +22,16 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// receiver is an HTTPS server that answers as told, and keeps the bodies.
+// receiver is an HTTPS server that records request bodies and responds through a handler that the test
+// supplies.
 type receiver struct {
-	config export.Config // without a URL
+	config export.Config // the export's configuration, without a URL
 	url    string
 	mu     sync.Mutex
 	bodies []string
 }
 
-func receive(t *testing.T, answer func(w http.ResponseWriter, r *http.Request, body string)) *receiver {
+func newReceiver(t *testing.T, answer func(w http.ResponseWriter, r *http.Request, body string)) *receiver {
 	t.Helper()
 	got := &receiver{}
 	s := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -41,6 +42,7 @@ func receive(t *testing.T, answer func(w http.ResponseWriter, r *http.Request, b
 		answer(w, r, string(body))
 	}))
 	t.Cleanup(s.Close)
+
 	dir := t.TempDir()
 	got.url = s.URL + "/in?secret=s3cret"
 	got.config = export.Config{Name: "siem", TLS: export.TLS{CAFile: filepath.Join(dir, "ca.pem")},
@@ -66,7 +68,7 @@ func (r *receiver) otlp(logger *slog.Logger) export.Sender {
 	return export.New(c, nil, logger)
 }
 
-// samples are records of each sort that is written in its own way.
+// samples returns one record of each variety that the exports format differently.
 func samples() []collect.Entry {
 	allowed, anonymous, forged, admin := entry(1), entry(2), entry(3), entry(4)
 	allowed.Record = audit.Record{Kind: audit.KindDecision, Time: allowed.Record.Time, Decision: audit.Allow,
@@ -74,10 +76,12 @@ func samples() []collect.Entry {
 		RequestID: "4f1c", TraceID: "4bf92f3577b34da6a3ce929d0e0e4736", Status: 200, DurationMS: 1.5,
 		Policies: []string{"billing#0"}, Actor: audit.Actor{Subject: "okta/1", Email: "ana@example.com",
 			SessionID: "s1"}}
+
 	anonymous.Record = allowed.Record
 	anonymous.Record.Actor, anonymous.Record.Decision, anonymous.Record.Reason = audit.Actor{}, audit.Deny, "no session"
 	anonymous.Record.Method, anonymous.Record.Path, anonymous.Record.Status = "PROPFIND", "", 0
 	anonymous.Record.TraceID = "not hexadecimal"
+
 	forged.Record = allowed.Record
 	forged.Record.Kind = audit.KindForged
 	admin.Record = audit.Record{Kind: audit.KindAdmin, Time: admin.Record.Time, Decision: audit.Allow,
@@ -85,19 +89,21 @@ func samples() []collect.Entry {
 	return []collect.Entry{allowed, anonymous, forged, admin}
 }
 
-func TestOCSF(t *testing.T) {
+func TestOCSFExportFormat(t *testing.T) {
 	t.Parallel()
-	r := receive(t, func(w http.ResponseWriter, r *http.Request, _ string) {
+	r := newReceiver(t, func(w http.ResponseWriter, r *http.Request, _ string) {
 		if r.Header.Get("Authorization") != "Bearer t0ken" || r.Header.Get("Content-Type") != "application/json" {
 			w.WriteHeader(http.StatusUnauthorized)
 		}
 	})
+
 	if err := r.ocsf()(t.Context(), samples()); err != nil {
 		t.Fatal(err)
 	}
+
 	var events []map[string]any
 	if err := json.Unmarshal([]byte(r.bodies[0]), &events); err != nil || len(events) != 4 {
-		t.Fatalf("%d events, %v", len(events), err)
+		t.Fatalf("request has %d events, error %v; want 4", len(events), err)
 	}
 	for i, e := range events {
 		record, err := json.Marshal(e["unmapped"])
@@ -106,15 +112,18 @@ func TestOCSF(t *testing.T) {
 		}
 		want := samples()[i].Record
 		if got, err := audit.Decode(record); err != nil || cmp.Diff(got, want) != "" {
-			t.Errorf("event %d has another record: %v %s", i, err, cmp.Diff(got, want))
+			t.Errorf("event %d does not contain the original record: error %v, diff (-got +want):\n%s",
+				i, err, cmp.Diff(got, want))
 		}
 		delete(e, "unmapped")
 	}
+
 	common := `"category_uid":6,"class_uid":6003,"time":1772366400000`
 	metadata := func(seq, code string) string {
 		return `"metadata":{"version":"1.5.0","uid":"px-1/01988f0e5a3c9d21/` + seq + `","event_code":"` + code +
 			`","product":{"name":"iapmesh","vendor_name":"iapmesh"}}`
 	}
+
 	for i, text := range []string{
 		`{` + common + `,` + metadata("1", "decision") + `,"activity_id":2,"type_uid":600302,"severity_id":1,"status_id":1,
 			"status_code":"succeeded",
@@ -141,15 +150,16 @@ func TestOCSF(t *testing.T) {
 			t.Fatal(err)
 		}
 		if diff := cmp.Diff(want, events[i]); diff != "" {
-			t.Errorf("event %d: %s", i, diff)
+			t.Errorf("event %d differs (-want +got):\n%s", i, diff)
 		}
 	}
 }
 
-// The values are those of objects/http_request.json in github.com/ocsf/ocsf-schema, before 1.6.0.
-func TestOCSFHasOnlyMethodsOfItsSchema(t *testing.T) {
+// The first eight methods are the values that objects/http_request.json in github.com/ocsf/ocsf-schema
+// allows before version 1.6.0.
+func TestOCSFHTTPMethodIsLimitedToSchemaValues(t *testing.T) {
 	t.Parallel()
-	r := receive(t, func(http.ResponseWriter, *http.Request, string) {})
+	r := newReceiver(t, func(http.ResponseWriter, *http.Request, string) {})
 	for i, method := range strings.Fields("CONNECT DELETE GET HEAD OPTIONS POST PUT TRACE PATCH MKCOL get") {
 		entries := samples()[:1]
 		entries[0].Record.Method = method
@@ -158,20 +168,23 @@ func TestOCSFHasOnlyMethodsOfItsSchema(t *testing.T) {
 		}
 		if body := r.bodies[i]; strings.Contains(body, `"http_method":"`+method+`"`) != (i < 8) ||
 			!strings.Contains(body, `"operation":"`+method+`"`) {
-			t.Errorf("%s: %s", method, body)
+			t.Errorf("method %s: event = %s, want the method in operation, and in http_method only if the schema allows it",
+				method, body)
 		}
 	}
 }
 
-func TestOTLP(t *testing.T) {
+func TestOTLPExportFormatAndResponseHandling(t *testing.T) {
 	t.Parallel()
 	answer := `{}`
-	r := receive(t, func(w http.ResponseWriter, _ *http.Request, _ string) { _, _ = io.WriteString(w, answer) })
+	r := newReceiver(t, func(w http.ResponseWriter, _ *http.Request, _ string) { _, _ = io.WriteString(w, answer) })
 	var log strings.Builder
 	send := r.otlp(slog.New(slog.NewTextHandler(&log, nil)))
+
 	if err := send(t.Context(), samples()[3:]); err != nil || log.Len() > 0 {
-		t.Fatal(err, log.String())
+		t.Fatalf("send: got error %v and log %q, want neither", err, log.String())
 	}
+
 	const want = `{"resourceLogs":[{"resource":{"attributes":[{"key":"service.name","value":{"stringValue":"iapmesh"}}]},` +
 		`"scopeLogs":[{"logRecords":[{"timeUnixNano":"1772366400000000000","severityNumber":9,` +
 		`"body":{"kvlistValue":{"values":[{"key":"actor","value":{"kvlistValue":{"values":[` +
@@ -183,29 +196,32 @@ func TestOTLP(t *testing.T) {
 		`{"key":"iapmesh.result","value":{"stringValue":"succeeded"}}]}],` +
 		`"scope":{"name":"audit"}}]}]}`
 	if diff := cmp.Diff(want, r.bodies[0]); diff != "" {
-		t.Error(diff)
+		t.Errorf("request body differs (-want +got):\n%s", diff)
 	}
+
 	answer = `{"partialSuccess":{"rejectedLogRecords":"2","errorMessage":"too old` + strings.Repeat("!", 5000) + `"}}`
 	if err := send(t.Context(), samples()); err != nil || !strings.Contains(log.String(), "records=2") ||
 		!strings.Contains(log.String(), "too old") || log.Len() > 1000 {
-		t.Errorf("%v, log %q", err, log.String())
+		t.Errorf("partial success: got error %v and log %q, want no error and a short log entry with the count and reason",
+			err, log.String())
 	}
 	for _, text := range []string{`"traceId":"4bf92f3577b34da6a3ce929d0e0e4736"`, `"value":{"doubleValue":1.5}`,
 		`"value":{"intValue":"200"}`, `{"arrayValue":{"values":[{"stringValue":"billing#0"}]}}`, `"severityNumber":13`} {
 		if !strings.Contains(r.bodies[1], text) {
-			t.Errorf("no %s in %s", text, r.bodies[1])
+			t.Errorf("want %s in the request body, got %s", text, r.bodies[1])
 		}
 	}
 	if strings.Contains(r.bodies[1], `"traceId":"not`) {
-		t.Error("a trace id that is none")
+		t.Error("the request contains the invalid trace ID, want it omitted")
 	}
+
 	answer = "<html>"
 	if err := send(t.Context(), samples()); !fault.Is(err, fault.Unavailable) {
-		t.Errorf("another server: %v", err)
+		t.Errorf("response that is not OTLP: got error %v, want Unavailable", err)
 	}
 }
 
-func TestHTTPReceiversThatDoNotTakeTheRecords(t *testing.T) {
+func TestHTTPExportReportsReceiverFailures(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		answer func(http.ResponseWriter, *http.Request, string)
@@ -225,11 +241,11 @@ func TestHTTPReceiversThatDoNotTakeTheRecords(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			r := receive(t, tc.answer)
+			r := newReceiver(t, tc.answer)
 			err := r.ocsf()(t.Context(), samples())
 			if !fault.Is(err, fault.Unavailable) || !strings.Contains(err.Error(), tc.want) ||
 				strings.Contains(err.Error(), "s3cret") || strings.Contains(err.Error(), "t0ken") {
-				t.Errorf("%v, want %q", err, tc.want)
+				t.Errorf("send: got error %v, want Unavailable with %q and without secrets", err, tc.want)
 			}
 		})
 	}

@@ -11,7 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 )
 
-// neverDone is a context without end for loops that a process's death ends.
+// neverDone is a context that is never canceled, for loops that run until the process is killed.
 type neverDone struct{}
 
 func (neverDone) Deadline() (time.Time, bool) { return time.Time{}, false }
@@ -19,8 +19,8 @@ func (neverDone) Done() <-chan struct{}       { return nil }
 func (neverDone) Err() error                  { return nil }
 func (neverDone) Value(any) any               { return nil }
 
-// typical is a decision as the proxy writes it: 900 bytes.
-func typical() audit.Record {
+// typicalDecision returns a decision record as the proxy writes it, of about 900 bytes.
+func typicalDecision() audit.Record {
 	return audit.Record{
 		Kind: audit.KindDecision, Time: time.Now(), RequestID: "01JD6Z6J7Q8R9S0T1U2V3W4X5Y",
 		TraceID: "4bf92f3577b34da6a3ce929d0e0e4736",
@@ -35,15 +35,16 @@ func typical() audit.Record {
 	}
 }
 
-// BenchmarkAppendDurable64 is the budget "durable decisions per node, before_answer, 64 producers": each
-// waits until its record is on disk. An acknowledging reader runs beside, as the shipper does, so that
-// segments are recycled.
+// BenchmarkAppendDurable64 measures the budget "durable decisions per node, before_answer, 64 producers".
+// Each producer waits until its record is on disk. A concurrent reader acknowledges records as the shipper
+// does, so that segments are recycled.
 // Budget: 60,000 records per second, with a p99 of 10 ms. Both are met.
 func BenchmarkAppendDurable64(b *testing.B) {
 	const producers = 64
 	cfg := config(b.TempDir())
 	cfg.SegmentBytes = 64 << 20
-	s, _ := running(b, cfg)
+	s, _ := startSpool(b, cfg)
+
 	ctx, cancel := context.WithCancel(b.Context())
 	var shipper sync.WaitGroup
 	shipper.Go(func() {
@@ -64,10 +65,12 @@ func BenchmarkAppendDurable64(b *testing.B) {
 			}
 		}
 	})
+
 	latencies := make([][]time.Duration, producers)
 	b.ReportAllocs()
 	b.ResetTimer()
-	start, before := time.Now(), cpu(b)
+	start, before := time.Now(), cpuTime(b)
+
 	var wg sync.WaitGroup
 	for p := range producers {
 		n := b.N / producers
@@ -76,7 +79,7 @@ func BenchmarkAppendDurable64(b *testing.B) {
 		}
 		latencies[p] = make([]time.Duration, 0, n)
 		wg.Go(func() {
-			rec := typical()
+			rec := typicalDecision()
 			for range n {
 				t0 := time.Now()
 				ticket, err := s.Append(&rec)
@@ -92,10 +95,12 @@ func BenchmarkAppendDurable64(b *testing.B) {
 		})
 	}
 	wg.Wait()
-	elapsed, spent := time.Since(start), cpu(b)-before
+
+	elapsed, spent := time.Since(start), cpuTime(b)-before
 	b.StopTimer()
 	cancel()
 	shipper.Wait()
+
 	all := slices.Sorted(slices.Values(slices.Concat(latencies...)))
 	b.ReportMetric(float64(b.N)/elapsed.Seconds(), "records/s")
 	b.ReportMetric(float64(spent)/float64(b.N), "cpu-ns/op")
@@ -103,9 +108,9 @@ func BenchmarkAppendDurable64(b *testing.B) {
 	b.ReportMetric(float64(all[len(all)/2])/1e6, "p50-ms")
 }
 
-// cpu is what the process has used, shipper included: a busy machine does not stretch it as it does the
-// wall's time.
-func cpu(b *testing.B) time.Duration {
+// cpuTime returns the CPU time that the process has used, including the shipper. Unlike wall time, it does
+// not grow on a busy machine.
+func cpuTime(b *testing.B) time.Duration {
 	b.Helper()
 	var u syscall.Rusage
 	if err := syscall.Getrusage(syscall.RUSAGE_SELF, &u); err != nil {
@@ -114,12 +119,14 @@ func cpu(b *testing.B) time.Duration {
 	return time.Duration(u.Utime.Nano() + u.Stime.Nano())
 }
 
-// BenchmarkAppend is what Append itself costs a request: encoding, hashing, the place. The disk works beside.
+// BenchmarkAppend measures what Append itself costs a request: encoding, hashing and reserving space. Disk
+// writes happen in the background.
 func BenchmarkAppend(b *testing.B) {
 	cfg := config(b.TempDir())
 	cfg.SegmentBytes, cfg.MaxBytes = 64<<20, 4<<30
-	s, _ := running(b, cfg)
-	rec := typical()
+	s, _ := startSpool(b, cfg)
+	rec := typicalDecision()
+
 	b.ReportAllocs()
 	for i := 0; b.Loop(); i++ {
 		ticket, err := s.Append(&rec)

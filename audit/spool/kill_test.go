@@ -18,7 +18,8 @@ import (
 
 const childDir = "IAPMESH_TEST_SPOOL"
 
-// TestMain turns the test binary into a process that appends until it is killed, if its parent asks so.
+// TestMain turns the test binary into a process that appends until it is killed, if the parent process sets
+// childDir.
 func TestMain(m *testing.M) {
 	if dir := os.Getenv(childDir); dir != "" {
 		appendForever(dir)
@@ -26,8 +27,8 @@ func TestMain(m *testing.M) {
 	os.Exit(m.Run())
 }
 
-// appendForever appends from several goroutines and prints the sequence of each record that was reported
-// durable.
+// appendForever appends from several goroutines, and prints the sequence number of each record that was
+// reported as durable.
 func appendForever(dir string) {
 	s, err := spool.Open(config(dir))
 	if err != nil {
@@ -35,6 +36,7 @@ func appendForever(dir string) {
 		os.Exit(1)
 	}
 	go s.Run(neverDone{})
+
 	var out sync.Mutex
 	var wg sync.WaitGroup
 	fmt.Println(s.RunName())
@@ -59,14 +61,16 @@ func appendForever(dir string) {
 			}
 		})
 	}
+
 	wg.Wait()
 	os.Exit(1)
 }
 
-func TestNothingDurableIsLostByKill9(t *testing.T) {
+func TestDurableRecordsSurviveSIGKILL(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	acknowledged := map[string]map[uint64]string{} // run → seq → path
+
 	for life := range 3 {
 		child := exec.Command(os.Args[0])
 		child.Env = append(os.Environ(), childDir+"="+dir)
@@ -78,6 +82,7 @@ func TestNothingDurableIsLostByKill9(t *testing.T) {
 		if err := child.Start(); err != nil {
 			t.Fatal(err)
 		}
+
 		lines := bufio.NewScanner(stdout)
 		lines.Scan()
 		run := lines.Text()
@@ -97,31 +102,35 @@ func TestNothingDurableIsLostByKill9(t *testing.T) {
 				killed = true
 			}
 		}
+
 		if err := child.Wait(); !killed {
-			t.Fatalf("life %d ended by itself: %v", life, err)
+			t.Fatalf("child process %d exited before it was killed: %v", life, err)
 		}
 	}
-	s, _ := running(t, config(dir))
-	auditLogs := read(t, s, nil, s.RunName(), 1)
+
+	s, _ := startSpool(t, config(dir))
+	auditLogs := readUntilProved(t, s, nil, s.RunName(), 1)
 	if len(acknowledged) != 3 || len(auditLogs) != 4 {
-		t.Fatalf("%d runs acknowledged, %d found", len(acknowledged), len(auditLogs))
+		t.Fatalf("acknowledged runs = %d, runs in the spool = %d; want 3 and 4", len(acknowledged), len(auditLogs))
 	}
+
 	for run, seqs := range acknowledged {
 		tr := auditLogs[run]
 		if tr == nil {
-			t.Fatalf("run %s is lost", run)
+			t.Fatalf("run %s is missing from the spool", run)
 		}
 		if tr.proved != uint64(len(tr.records)) {
-			t.Errorf("run %s: %d records, %d proved", run, len(tr.records), tr.proved)
+			t.Errorf("run %s: %d records, %d proved; want all proved", run, len(tr.records), tr.proved)
 		}
 		for seq, path := range seqs {
 			if seq >= uint64(len(tr.records)) || tr.records[seq].Path != path {
-				t.Fatalf("run %s: record %d was reported durable and is not there", run, seq)
+				t.Fatalf("run %s: record %d was reported as durable but is missing", run, seq)
 			}
 		}
 	}
+
 	if first := auditLogs[s.RunName()].records[0]; first.Kind != audit.KindRun ||
 		acknowledged[first.Detail["previous_run"]] == nil {
-		t.Errorf("first record of the last run: %+v", first)
+		t.Errorf("first record of the last run = %+v, want a run record that names a killed run", first)
 	}
 }

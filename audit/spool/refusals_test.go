@@ -16,8 +16,9 @@ import (
 
 func TestRefusalsAreCountedPerSource(t *testing.T) {
 	t.Parallel()
-	s, _ := running(t, config(t.TempDir()))
+	s, _ := startSpool(t, config(t.TempDir()))
 	r := spool.NewRefusals(s, slog.New(slog.DiscardHandler))
+
 	for range 1000 {
 		r.Count(netip.MustParseAddr("203.0.113.7"), "billing", "no session")
 		r.Count(netip.MustParseAddr("::ffff:203.0.113.7"), "billing", "no session")
@@ -25,57 +26,65 @@ func TestRefusalsAreCountedPerSource(t *testing.T) {
 	r.Count(netip.MustParseAddr("2001:db8::1"), "billing", "no session")
 	r.Count(netip.MustParseAddr("2001:db8::2%eth0"), "billing", "no session")
 	r.Count(netip.Addr{}, "", "no session")
+
 	ended, end := context.WithCancel(t.Context())
 	end()
-	if err := r.Run(ended); err != nil { // which flushes at its end
+	if err := r.Run(ended); err != nil { // Run flushes the counts when it returns
 		t.Fatal(err)
 	}
+
 	got := map[string]uint64{}
-	for _, rec := range read(t, s, nil, s.RunName(), 4)[s.RunName()].records[1:] {
+	for _, rec := range readUntilProved(t, s, nil, s.RunName(), 4)[s.RunName()].records[1:] {
 		if rec.Kind != audit.KindRefusals || rec.Refusals.Reason != "no session" ||
 			rec.Refusals.From.After(rec.Refusals.To) {
-			t.Errorf("%+v", rec)
+			t.Errorf("record = %+v, want a refusal count with the reason \"no session\" and a valid time span", rec)
 		}
 		got[rec.SourceIP] = rec.Refusals.Count
 	}
 	if len(got) != 3 || got["203.0.113.7"] != 2000 || got["2001:db8::/64"] != 2 || got[""] != 1 {
-		t.Errorf("%v", got)
+		t.Errorf("refusals by source = %v, want 2000 for 203.0.113.7, 2 for 2001:db8::/64 and 1 without a source", got)
 	}
 }
 
-// The id on the page of a failed sign-in leads to the reason, and no stranger can fill the audit log that way.
-func TestTheFirstRefusalsOfASourceHaveARecordEach(t *testing.T) {
+// The request ID on the page of a failed sign-in must lead to a record with the reason. Later refusals are
+// only counted, so that an unauthenticated client cannot fill the audit log.
+func TestFirstRefusalsFromSourceAreRecordedIndividually(t *testing.T) {
 	t.Parallel()
-	s, _ := running(t, config(t.TempDir()))
+	s, _ := startSpool(t, config(t.TempDir()))
 	var log bytes.Buffer
 	r := spool.NewRefusals(s, slog.New(slog.NewTextHandler(&log, nil)))
+
 	for i := range 1000 {
 		r.Record(netip.AddrFrom16([16]byte{0x20, 1, 15: byte(i)}), &audit.Record{Kind: audit.KindSignIn,
 			Decision: audit.Deny, RequestID: fmt.Sprint("id-", i), Reason: "no\ncookie", Status: 403})
 	}
 	r.Record(netip.MustParseAddr("203.0.113.7"), &audit.Record{Kind: audit.KindDecision, RequestID: "has-one",
 		DecisionID: audit.ID{Node: "n", Run: "r", Seq: 1}})
+
 	ended, end := context.WithCancel(t.Context())
 	end()
 	if err := r.Run(ended); err != nil {
 		t.Fatal(err)
 	}
-	records := read(t, s, nil, s.RunName(), 62)[s.RunName()].records[1:]
+
+	records := readUntilProved(t, s, nil, s.RunName(), 62)[s.RunName()].records[1:]
 	count := records[len(records)-1]
 	if len(records) != 61 || records[59].RequestID != "id-59" || records[59].Reason != "no\ncookie" ||
 		count.Kind != audit.KindRefusals || count.Refusals.Count != 940 || count.SourceIP != "2001::/64" {
-		t.Errorf("%d records, the last: %+v", len(records), count)
+		t.Errorf("got %d records, the last being %+v; want 60 refusals and then a count of 940 for 2001::/64",
+			len(records), count)
 	}
+
 	lines := strings.Split(strings.TrimSpace(log.String()), "\n")
 	if len(lines) != 61 || !strings.Contains(lines[59], `request_id=id-59 status=403 host="" reason="no\ncookie"`) ||
 		!strings.Contains(lines[60], "request_id=has-one") {
-		t.Errorf("%d lines: %s", len(lines), log.String())
+		t.Errorf("log has %d lines, want 61 that end with the requests id-59 and has-one: %s", len(lines), log.String())
 	}
 }
 
-func TestCountKeepsTheRouteAndKeyOfItsRefusals(t *testing.T) {
+func TestRefusalCountKeepsRouteAndKey(t *testing.T) {
 	t.Parallel()
-	s, _ := running(t, config(t.TempDir()))
+	s, _ := startSpool(t, config(t.TempDir()))
 	r := spool.NewRefusals(s, slog.New(slog.DiscardHandler))
 	for range 100 {
 		r.Record(netip.MustParseAddr("203.0.113.7"), &audit.Record{Kind: audit.KindDecision, Route: "billing",
@@ -87,30 +96,33 @@ func TestCountKeepsTheRouteAndKeyOfItsRefusals(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	count := read(t, s, nil, s.RunName(), 62)[s.RunName()].records[61]
+	count := readUntilProved(t, s, nil, s.RunName(), 62)[s.RunName()].records[61]
 	if count.Refusals.Count != 40 || count.Decision != audit.Deny || count.Route != "billing" ||
 		count.Detail["key"] != "k1" || count.Detail["caller"] != "service/ci" {
-		t.Errorf("%+v", count)
+		t.Errorf("count record = %+v, want 40 denials for route billing, key k1 and caller service/ci", count)
 	}
 }
 
-func TestAFloodOfSourcesIsBounded(t *testing.T) {
+func TestRefusalRecordsAreBoundedForManySources(t *testing.T) {
 	t.Parallel()
-	s, _ := running(t, config(t.TempDir()))
+	s, _ := startSpool(t, config(t.TempDir()))
 	r := spool.NewRefusals(s, slog.New(slog.DiscardHandler))
+
 	for i := range 50_000 {
 		r.Count(netip.AddrFrom4([4]byte{10, byte(i >> 16), byte(i >> 8), byte(i)}), "billing", "no session")
 	}
+
 	ended, end := context.WithCancel(t.Context())
 	end()
 	_ = r.Run(ended)
-	records := read(t, s, nil, s.RunName(), 1026)[s.RunName()].records[1:]
+
+	records := readUntilProved(t, s, nil, s.RunName(), 1026)[s.RunName()].records[1:]
 	var total uint64
 	for _, rec := range records {
 		total += rec.Refusals.Count
 	}
 	if len(records) != 1025 || total != 50_000 {
-		t.Errorf("%d records for %d refusals", len(records), total)
+		t.Errorf("got %d records that count %d refusals, want 1025 and 50000", len(records), total)
 	}
 }
 
@@ -122,12 +134,12 @@ func flushed(t *testing.T, s *spool.Spool, r *spool.Refusals, n uint64) []audit.
 	if err := r.Run(stopped); err != nil {
 		t.Fatal(err)
 	}
-	return read(t, s, nil, s.RunName(), n+1)[s.RunName()].records[1:]
+	return readUntilProved(t, s, nil, s.RunName(), n+1)[s.RunName()].records[1:]
 }
 
-func TestFloodDoesNotHideARevokedSessionOrTurnSignInsIntoRefusals(t *testing.T) {
+func TestRefusalFloodKeepsRevokedSessionAndSignInsDistinct(t *testing.T) {
 	t.Parallel()
-	s, _ := running(t, config(t.TempDir()))
+	s, _ := startSpool(t, config(t.TempDir()))
 	r := spool.NewRefusals(s, slog.New(slog.DiscardHandler))
 	thief := netip.MustParseAddr("203.0.113.7")
 	const counters = 1024

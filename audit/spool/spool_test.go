@@ -19,10 +19,10 @@ import (
 
 const (
 	segmentBytes = 512 << 10
-	patience     = 2 * time.Minute // bounds every wait; a test that works never reaches it
+	patience     = 2 * time.Minute // timeout for every wait; a passing test never reaches it
 )
 
-// nodeKey is a fixed key: who signs does not matter here, only that it is verified.
+// nodeKey returns a fixed key. These tests only need signatures to verify, regardless of who signs.
 func nodeKey() ed25519.PrivateKey { return ed25519.NewKeyFromSeed(make([]byte, ed25519.SeedSize)) }
 
 func config(dir string) spool.Config {
@@ -30,13 +30,14 @@ func config(dir string) spool.Config {
 		SegmentBytes: segmentBytes}
 }
 
-// running opens a spool and runs it; stop ends it cleanly.
-func running(t testing.TB, cfg spool.Config) (s *spool.Spool, stop func()) {
+// startSpool opens a spool and runs it. The stop function shuts it down cleanly.
+func startSpool(t testing.TB, cfg spool.Config) (s *spool.Spool, stop func()) {
 	t.Helper()
 	s, err := spool.Open(cfg)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan error, 1)
 	go func() { done <- s.Run(ctx) }()
@@ -44,7 +45,7 @@ func running(t testing.TB, cfg spool.Config) (s *spool.Spool, stop func()) {
 		poisoned := fault.Is(s.Healthy(), fault.Unavailable)
 		cancel()
 		if err := <-done; err != nil && !poisoned {
-			t.Errorf("run: %v", err)
+			t.Errorf("Run returned an unexpected error: %v", err)
 		}
 	})
 	t.Cleanup(stop)
@@ -62,8 +63,8 @@ func denial(i int) *audit.Record {
 	return r
 }
 
-// durable appends and waits.
-func durable(t testing.TB, s *spool.Spool, r *audit.Record) audit.ID {
+// appendDurably appends a record, waits until it is on disk, and returns its ID.
+func appendDurably(t testing.TB, s *spool.Spool, r *audit.Record) audit.ID {
 	t.Helper()
 	ticket, err := s.Append(r)
 	if err != nil {
@@ -75,7 +76,7 @@ func durable(t testing.TB, s *spool.Spool, r *audit.Record) audit.ID {
 	return ticket.ID()
 }
 
-// auditLog is what a reader has found of one run.
+// auditLog holds the records and proofs that a reader has found for one run.
 type auditLog struct {
 	tree    *audit.Tree
 	roots   map[uint64]audit.Hash
@@ -85,13 +86,15 @@ type auditLog struct {
 	root    audit.Hash
 }
 
-// read reads until the run is proved up to size, and fails if what it reads does not yield the signed roots.
-func read(
+// readUntilProved reads the spool until the run is proved up to size. It fails the test if the records do
+// not match the signed roots.
+func readUntilProved(
 	t testing.TB, s *spool.Spool, next map[audit.Run]uint64, run string, size uint64,
 ) map[string]*auditLog {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), patience)
 	defer cancel()
+
 	auditLogs := map[string]*auditLog{}
 	r := s.Reader(next)
 	for {
@@ -99,16 +102,18 @@ func read(
 		if err != nil {
 			t.Fatalf("reading until %s is proved up to %d: %v; have %+v", run, size, err, auditLogs)
 		}
+
 		name := item.Run.String()
 		tr := auditLogs[name]
 		if tr == nil {
 			tr = &auditLog{tree: audit.NewTree(), roots: map[uint64]audit.Hash{}}
 			auditLogs[name] = tr
 		}
+
 		for b := item.Frames; len(b) > 0; {
 			f, n, err := audit.DecodeFrame(b)
 			if err != nil || n == 0 {
-				t.Fatalf("frame: %v", err)
+				t.Fatalf("DecodeFrame failed on data from the reader: %v", err)
 			}
 			b = b[n:]
 			if f.Kind == audit.EdgeFrame {
@@ -118,8 +123,9 @@ func read(
 				}
 				continue
 			}
+
 			if f.Seq != tr.tree.Size() {
-				t.Fatalf("run %s: record %d, want %d", name, f.Seq, tr.tree.Size())
+				t.Fatalf("run %s: next record = %d, want %d", name, f.Seq, tr.tree.Size())
 			}
 			tr.tree.Append(audit.LeafHash(f.Body))
 			tr.roots[tr.tree.Size()] = tr.tree.Root()
@@ -129,13 +135,14 @@ func read(
 			}
 			tr.records = append(tr.records, rec)
 		}
+
 		if item.Checkpoint != nil {
 			c, err := audit.OpenCheckpoint(item.Checkpoint, "n1", nodeKey().Public().(ed25519.PublicKey))
 			if err != nil {
 				t.Fatal(err)
 			}
 			if root, ok := tr.roots[c.Size]; ok && root != c.Root {
-				t.Fatalf("run %s: root at %d does not match", name, c.Size)
+				t.Fatalf("run %s: the signed root at size %d does not match the records", name, c.Size)
 			}
 			tr.proved, tr.root = c.Size, c.Root
 			if name == run && c.Size >= size {
@@ -152,9 +159,10 @@ func eventually(t testing.TB, what string, ok func() bool) {
 
 func TestRecordsAreReadBackInOrderAndProved(t *testing.T) {
 	t.Parallel()
-	s, _ := running(t, config(t.TempDir()))
-	// More than the records take.
-	eventually(t, "segments ahead", func() bool { return s.Bytes() >= 4*segmentBytes })
+	s, _ := startSpool(t, config(t.TempDir()))
+	// Wait for more space than the records need.
+	eventually(t, "four segments are preallocated", func() bool { return s.Bytes() >= 4*segmentBytes })
+
 	var wg sync.WaitGroup
 	for p := range 8 {
 		wg.Go(func() {
@@ -175,75 +183,83 @@ func TestRecordsAreReadBackInOrderAndProved(t *testing.T) {
 		})
 	}
 	wg.Wait()
-	tr := read(t, s, nil, s.RunName(), 4001)[s.RunName()]
+
+	tr := readUntilProved(t, s, nil, s.RunName(), 4001)[s.RunName()]
 	if len(tr.records) != 4001 || tr.records[0].Kind != audit.KindRun || len(tr.records[0].Detail) != 1 ||
 		tr.records[0].Detail["version"] == "" {
-		t.Fatalf("%d records, first %+v", len(tr.records), tr.records[0])
+		t.Fatalf("got %d records starting with %+v, want 4001 starting with a run record that has only the version",
+			len(tr.records), tr.records[0])
 	}
+
 	seen := map[string]bool{}
 	for _, r := range tr.records[1:] {
 		seen[r.Path] = true
 		if r.Node != "n1" || r.Region != "eu-west" || r.Time.IsZero() {
-			t.Fatalf("not filled in: %+v", r)
+			t.Fatalf("record = %+v, want the spool to fill in the node, region and time", r)
 		}
 	}
 	if len(seen) != 4000 {
-		t.Errorf("%d different records of 4000", len(seen))
+		t.Errorf("distinct records = %d, want 4000", len(seen))
 	}
 	if d := s.Depth(); d != 4001 {
-		t.Errorf("depth %d", d)
+		t.Errorf("depth = %d, want 4001", d)
 	}
 }
 
-// A run is never continued: the directory may be a copy, and then another process may have written more of
-// it.
-func TestEachStartBeginsARunThatNamesTheLast(t *testing.T) {
+// A run is never continued after a restart: the directory may be a copy, and another process may have
+// written more of that run.
+func TestRestartBeginsNewRunThatNamesPreviousRun(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	s, stop := running(t, config(dir))
-	id := durable(t, s, decision(1))
+	s, stop := startSpool(t, config(dir))
+	id := appendDurably(t, s, decision(1))
 	stop()
-	s, _ = running(t, config(dir))
+
+	s, _ = startSpool(t, config(dir))
 	if s.RunName() <= id.Run {
-		t.Fatalf("run %s after %s", s.RunName(), id.Run)
+		t.Fatalf("new run = %s, want it to sort after the previous run %s", s.RunName(), id.Run)
 	}
-	auditLogs := read(t, s, nil, s.RunName(), 1)
-	was, is := auditLogs[id.Run], auditLogs[s.RunName()]
-	if was.proved != 2 {
-		t.Errorf("the last run is proved up to %d, want 2", was.proved)
+
+	auditLogs := readUntilProved(t, s, nil, s.RunName(), 1)
+	previous, current := auditLogs[id.Run], auditLogs[s.RunName()]
+	if previous.proved != 2 {
+		t.Errorf("the previous run is proved up to %d, want 2", previous.proved)
 	}
-	d := is.records[0].Detail
+	d := current.records[0].Detail
 	if d["previous_run"] != id.Run || d["previous_size"] != "2" ||
-		d["previous_root"] != fmt.Sprintf("%x", was.root[:]) {
-		t.Errorf("first record: %v", d)
+		d["previous_root"] != fmt.Sprintf("%x", previous.root[:]) {
+		t.Errorf("detail of the first record = %v, want the previous run's name, size and root", d)
 	}
 }
 
-func TestManyStartsTakeLittleRoom(t *testing.T) {
+func TestManyRestartsUseLittleSpace(t *testing.T) {
 	t.Parallel()
 	cfg := config(t.TempDir())
 	cfg.MaxBytes = 3 * cfg.SegmentBytes
 	for i := range 20 {
-		s, stop := running(t, cfg)
-		durable(t, s, decision(i))
+		s, stop := startSpool(t, cfg)
+		appendDurably(t, s, decision(i))
 		stop()
 	}
-	s, _ := running(t, cfg)
+
+	s, _ := startSpool(t, cfg)
 	if got := s.Fullness(); s.Depth() < 40 || got > 0.1 {
-		t.Errorf("%d records take %.2f of the room", s.Depth(), got)
+		t.Errorf("depth = %d, fullness = %.2f; want at least 40 records in at most 0.10 of the space", s.Depth(), got)
 	}
 }
 
-// Two processes have written one run, and an aggregator has the records of the other from the third on.
+// The scenario is that two processes wrote the same run, and from sequence number 3 on, the aggregator has
+// the other process's records.
 func TestRefusedRecordsAreRepeatedInAnotherRun(t *testing.T) {
 	t.Parallel()
-	s, _ := running(t, config(t.TempDir()))
+	s, _ := startSpool(t, config(t.TempDir()))
 	var ids []audit.ID
 	for i := range 5 {
 		r := decision(i)
 		r.SetContent([]byte(r.Path))
-		ids = append(ids, durable(t, s, r))
+		ids = append(ids, appendDurably(t, s, r))
 	}
+
 	run, err := audit.ParseRun(ids[0].Run)
 	if err != nil {
 		t.Fatal(err)
@@ -252,25 +268,26 @@ func TestRefusedRecordsAreRepeatedInAnotherRun(t *testing.T) {
 		t.Fatal(err)
 	}
 	if s.RunName() <= ids[0].Run {
-		t.Fatalf("run %s after %s", s.RunName(), ids[0].Run)
+		t.Fatalf("new run = %s, want it to sort after the old run %s", s.RunName(), ids[0].Run)
 	}
-	auditLogs := read(t, s, nil, s.RunName(), 4)
+
+	auditLogs := readUntilProved(t, s, nil, s.RunName(), 4)
 	if auditLogs[ids[0].Run] != nil {
-		t.Error("the old run is read again")
+		t.Error("the reader still returns the old run, want only the new one")
 	}
 	records := auditLogs[s.RunName()].records
 	if len(records) != 4 || records[0].Detail["previous_run"] != ids[0].Run {
-		t.Fatalf("%+v", records)
+		t.Fatalf("records of the new run = %+v, want 4, the first naming the old run", records)
 	}
 	for i, r := range records[1:] {
 		if r.Detail["of"] != ids[2+i].String() || r.Path != decision(2+i).Path || r.Content == nil ||
 			string(r.Content.Data) != r.Path {
-			t.Errorf("%+v, want a repetition of %v", r, ids[2+i])
+			t.Errorf("record = %+v, want a repetition of %v with its content", r, ids[2+i])
 		}
 	}
 }
 
-func TestATornEndIsCutOffAndProved(t *testing.T) {
+func TestTornSegmentEndIsTruncatedAndRestIsProved(t *testing.T) {
 	t.Parallel()
 	for name, tear := range map[string]func(data []byte, end int) []byte{
 		"half a frame": func(d []byte, end int) []byte { return append(d[:end:end], d[0:40]...) },
@@ -283,18 +300,20 @@ func TestATornEndIsCutOffAndProved(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			dir := t.TempDir()
-			s, stop := running(t, config(dir))
+			s, stop := startSpool(t, config(dir))
 			run := s.RunName()
 			for i := range 10 {
-				durable(t, s, decision(i))
+				appendDurably(t, s, decision(i))
 			}
 			stop()
+
 			file := segments(t, dir)[0]
 			data, err := os.ReadFile(file)
 			if err != nil {
 				t.Fatal(err)
 			}
-			end := 0 // of the record frames, the checkpoint left out
+
+			end := 0 // end offset of the last record frame, before the checkpoint
 			for at := 0; ; {
 				f, n, err := audit.DecodeFrame(data[at:])
 				if err != nil || n == 0 {
@@ -305,19 +324,21 @@ func TestATornEndIsCutOffAndProved(t *testing.T) {
 					end = at
 				}
 			}
+
 			if err := os.WriteFile(file, tear(data, end), 0o600); err != nil {
 				t.Fatal(err)
 			}
-			s, _ = running(t, config(dir))
+
+			s, _ = startSpool(t, config(dir))
 			want := uint64(11)
 			if strings.Contains(name, "last one") {
 				want = 10
 			}
-			if got := read(t, s, nil, s.RunName(), 1)[run]; got.proved != want || uint64(len(got.records)) != want {
-				t.Errorf("%d records, proved %d, want %d", len(got.records), got.proved, want)
+			if got := readUntilProved(t, s, nil, s.RunName(), 1)[run]; got.proved != want || uint64(len(got.records)) != want {
+				t.Errorf("recovered %d records with %d proved, want %d of each", len(got.records), got.proved, want)
 			}
 			if s.Depth() < want {
-				t.Errorf("depth %d", s.Depth())
+				t.Errorf("depth = %d, want at least %d", s.Depth(), want)
 			}
 		})
 	}
@@ -327,15 +348,16 @@ func segments(t testing.TB, dir string) []string {
 	t.Helper()
 	names, err := filepath.Glob(filepath.Join(dir, "*.segment"))
 	if err != nil || len(names) == 0 {
-		t.Fatalf("segments: %v, %v", names, err)
+		t.Fatalf("segment files = %v, error %v; want at least one file", names, err)
 	}
 	return names
 }
 
-func TestADamagedSegmentBecomesACountedGap(t *testing.T) {
+func TestDamagedSegmentIsReportedAsCountedGap(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	s, stop := running(t, config(dir))
+	s, stop := startSpool(t, config(dir))
+
 	var last audit.ID
 	for last.Seq < 8000 {
 		if ticket, err := s.Append(decision(1)); err == nil {
@@ -343,9 +365,10 @@ func TestADamagedSegmentBecomesACountedGap(t *testing.T) {
 		}
 	}
 	stop()
+
 	names := segments(t, dir)
 	if len(names) < 3 {
-		t.Fatalf("%d segments, the test needs 3", len(names))
+		t.Fatalf("segments = %d, want at least 3 for this test", len(names))
 	}
 	f, err := os.OpenFile(names[0], os.O_RDWR, 0)
 	if err != nil {
@@ -356,9 +379,10 @@ func TestADamagedSegmentBecomesACountedGap(t *testing.T) {
 	}
 	f.Close()
 
-	s, _ = running(t, config(dir))
-	durable(t, s, decision(2))
-	auditLogs := read(t, s, nil, s.RunName(), 3) // with the decision and the gap record
+	s, _ = startSpool(t, config(dir))
+	appendDurably(t, s, decision(2))
+	auditLogs := readUntilProved(t, s, nil, s.RunName(), 3) // the run record, the decision and the gap record
+
 	var lost uint64
 	for _, r := range auditLogs[s.RunName()].records {
 		if r.Kind == audit.KindGap {
@@ -366,43 +390,45 @@ func TestADamagedSegmentBecomesACountedGap(t *testing.T) {
 		}
 	}
 	if lost == 0 {
-		t.Error("no gap record")
+		t.Error("the new run has no gap record, want one for the damaged segment")
 	}
 	if missing := auditLogs[last.Run].missing; lost != missing {
-		t.Errorf("the gap record counts %d, the reader missed %d", lost, missing)
+		t.Errorf("the gap record counts %d lost records, want the %d that the reader missed", lost, missing)
 	}
 }
 
-func TestASecondProcessIsRefused(t *testing.T) {
+func TestOpenRejectsSpoolThatIsAlreadyOpen(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	running(t, config(dir))
+	startSpool(t, config(dir))
 	if _, err := spool.Open(config(dir)); !fault.Is(err, fault.Conflict) {
-		t.Errorf("second open: %v", err)
+		t.Errorf("second Open: got error %v, want Conflict", err)
 	}
 }
 
-func TestAnotherNodesDirectoryIsRefused(t *testing.T) {
+func TestOpenRejectsSpoolOfAnotherNode(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	_, stop := running(t, config(dir))
+	_, stop := startSpool(t, config(dir))
 	stop()
+
 	other := config(dir)
 	other.Node = "n2"
 	if _, err := spool.Open(other); !fault.Is(err, fault.Conflict) {
-		t.Errorf("open as n2: %v", err)
+		t.Errorf("Open as n2: got error %v, want Conflict", err)
 	}
 }
 
-func TestConfigReportsAllThatIsWrong(t *testing.T) {
+func TestValidateReportsAllInvalidFields(t *testing.T) {
 	t.Parallel()
 	err := spool.Config{SegmentBytes: 1, MaxBytes: 1, Reserve: 99}.Validate()
 	for _, field := range []string{"dir", "node", "mesh", "signer", "segment_bytes", "reserve"} {
 		if err == nil || !strings.Contains(err.Error(), field+":") {
-			t.Errorf("%s is not reported: %v", field, err)
+			t.Errorf("Validate does not report the invalid field %s; got error %v", field, err)
 		}
 	}
+
 	if err := config("x").Validate(); err != nil {
-		t.Error(err)
+		t.Errorf("Validate rejected a valid configuration: %v", err)
 	}
 }

@@ -11,10 +11,10 @@ import (
 	"github.com/iapmesh/iapmesh/audit/spool"
 )
 
-// countingDisk counts the syncs of segments, and can have one wait.
+// countingDisk counts the syncs of segments, and can block them.
 type countingDisk struct {
 	syncs atomic.Int64
-	hold  chan struct{} // each sync receives from it; nil: none waits
+	hold  chan struct{} // if set, each sync blocks until it can receive from this channel
 }
 
 type countedFile struct {
@@ -30,8 +30,8 @@ func (f countedFile) Sync() error {
 	return f.File.Sync()
 }
 
-// The clock of these tests stands still while anything works.
-func TestWhenTheDiskIsSynced(t *testing.T) {
+// These tests use a fake clock, which advances only while all goroutines are blocked.
+func TestSpoolSyncTiming(t *testing.T) {
 	t.Parallel()
 	for name, test := range map[string]func(t *testing.T, s *spool.Spool, disk *countingDisk){
 		"a record that nobody waits for: within 25 ms": func(t *testing.T, s *spool.Spool, disk *countingDisk) {
@@ -41,40 +41,44 @@ func TestWhenTheDiskIsSynced(t *testing.T) {
 					t.Fatal(err)
 				}
 			}
+
 			synctest.Wait()
 			if n := disk.syncs.Load() - before; n != 0 {
-				t.Errorf("%d syncs at once", n)
+				t.Errorf("syncs immediately after Append = %d, want 0", n)
 			}
+
 			time.Sleep(25 * time.Millisecond)
 			synctest.Wait()
 			if n := disk.syncs.Load() - before; n != 1 || s.Depth() != 11 {
-				t.Errorf("%d syncs after 25 ms, %d records on disk", n, s.Depth())
+				t.Errorf("after 25 ms: %d syncs and %d records on disk, want 1 and 11", n, s.Depth())
 			}
 		},
 		"one request after another: at once": func(t *testing.T, s *spool.Spool, disk *countingDisk) {
 			before, start := disk.syncs.Load(), time.Now()
 			for i := range 10 {
-				durable(t, s, decision(i))
+				appendDurably(t, s, decision(i))
 			}
 			if n, took := disk.syncs.Load()-before, time.Since(start); n != 10 || took != 0 {
-				t.Errorf("%d syncs in %s", n, took)
+				t.Errorf("10 sequential requests caused %d syncs in %s, want 10 without delay", n, took)
 			}
 		},
 		"fewer requests than before: 1 ms later": func(t *testing.T, s *spool.Spool, disk *countingDisk) {
 			var waiting sync.WaitGroup
-			wait := func(i int) { waiting.Go(func() { durable(t, s, decision(i)) }) }
+			wait := func(i int) { waiting.Go(func() { appendDurably(t, s, decision(i)) }) }
+
 			disk.hold = make(chan struct{})
 			wait(0)
-			synctest.Wait() // its sync has begun, and three others wait for the next one
+			synctest.Wait() // the first sync is now blocked, so the next three requests share the following one
 			for i := range 3 {
 				wait(1 + i)
 			}
 			synctest.Wait()
 			close(disk.hold)
 			waiting.Wait()
+
 			for _, want := range []time.Duration{time.Millisecond, 0} {
 				start := time.Now()
-				durable(t, s, decision(4))
+				appendDurably(t, s, decision(4))
 				if took := time.Since(start); took != want {
 					t.Errorf("one request took %s, want %s", took, want)
 				}
@@ -89,7 +93,7 @@ func TestWhenTheDiskIsSynced(t *testing.T) {
 					f, err := os.OpenFile(path, flag, 0o600)
 					return countedFile{f, disk}, err
 				}
-				s, stop := running(t, cfg)
+				s, stop := startSpool(t, cfg)
 				defer stop()
 				time.Sleep(100 * time.Millisecond) // until all segments are prepared
 				synctest.Wait()

@@ -17,20 +17,20 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// dialed has what a control node has asked to connect to. No connection is made.
-type dialed struct {
+// dialRecorder records the addresses that a control node tries to dial. It makes no connection.
+type dialRecorder struct {
 	mu sync.Mutex
 	to []string
 }
 
-func (d *dialed) dial(_ context.Context, network, addr string) (net.Conn, error) {
+func (d *dialRecorder) dial(_ context.Context, network, addr string) (net.Conn, error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.to = append(d.to, network+" "+addr)
 	return nil, errors.New("the secret of the network")
 }
 
-func (d *dialed) take() (to []string) {
+func (d *dialRecorder) take() (to []string) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	to, d.to = d.to, nil
@@ -45,9 +45,9 @@ func admitUnlessNamedRefused(_ context.Context, body *iapmeshv1.CheckJoinBody, _
 	return &iapmeshv1.CheckJoinResponse{}, nil
 }
 
-func TestADryRunConnectsOnlyToItsCaller(t *testing.T) {
+func TestDryRunConnectsOnlyToCallerAddress(t *testing.T) {
 	t.Parallel()
-	mesh, network := newTestMesh(t), &dialed{}
+	mesh, network := newTestMesh(t), &dialRecorder{}
 	mesh.checks = &enroll.Checks{Decide: admitUnlessNamedRefused, NetDial: network.dial,
 		LookupHost: func(_ context.Context, host string) ([]string, error) {
 			found := map[string][]string{"other.test": {"192.0.2.1"}, "both.test": {"192.0.2.1", "127.0.0.1"}}[host]
@@ -56,12 +56,14 @@ func TestADryRunConnectsOnlyToItsCaller(t *testing.T) {
 			}
 			return found, nil
 		}}
+
 	holder := mesh.request(mesh.serve(mesh.certificate(true), mesh.admit))
 	body := func(name, address string) *iapmeshv1.CheckJoinBody {
 		return &iapmeshv1.CheckJoinBody{Name: name, MeshAddress: address, GossipAddress: address, Nonce: make([]byte, 16)}
 	}
 	const finding, notChecked = iapmeshv1.CheckResult_CHECK_RESULT_FINDING, iapmeshv1.CheckResult_CHECK_RESULT_NOT_CHECKED
 	toCaller := []string{"tcp 127.0.0.1:7", "tcp 127.0.0.1:7", "udp 127.0.0.1:7"}
+
 	for address, want := range map[string]struct {
 		result iapmeshv1.CheckResult
 		dials  []string
@@ -70,14 +72,15 @@ func TestADryRunConnectsOnlyToItsCaller(t *testing.T) {
 		"192.0.2.1:7": {notChecked, nil}, "other.test:7": {notChecked, nil},
 		"none.test:7": {finding, nil}, "127.0.0.1": {finding, nil}, "127.0.0.1:65543": {finding, nil},
 	} {
-		checked, err := holder.Check(soon(t), body("", address), patience)
+		checked, err := holder.Check(timeoutContext(t), body("", address), patience)
 		must.Do(t, err)
 		if got := network.take(); !slices.Equal(got, want.dials) || len(checked.Ports) != 3 {
-			t.Errorf("%s: it connects to %q, want %q; the answer: %v", address, got, want.dials, checked.Ports)
+			t.Errorf("address %s: dialed %q, want %q; port results = %v, want 3", address, got, want.dials, checked.Ports)
 		}
 		for _, p := range checked.Ports {
 			if p.Result != want.result || strings.Contains(p.Cause, "secret") || strings.Contains(p.Cause, "192.0.2.1") {
-				t.Errorf("%s: %v, want %v, and nothing about the control node's network", address, p, want.result)
+				t.Errorf("address %s: port result = %v, want %v and no details of the control node's network",
+					address, p, want.result)
 			}
 		}
 	}
@@ -86,14 +89,15 @@ func TestADryRunConnectsOnlyToItsCaller(t *testing.T) {
 	var err error
 	stranger.Secret, err = keyring.GenerateKey(mesh.secret.Pin(), nil)
 	must.Do(t, err)
-	if _, err := stranger.Check(soon(t), body("", "127.0.0.1:7"), patience); !fault.Is(err, fault.Unauthenticated) {
-		t.Errorf("an unknown key: %v", err)
+	if _, err := stranger.Check(timeoutContext(t), body("", "127.0.0.1:7"), patience); !fault.Is(err, fault.Unauthenticated) {
+		t.Errorf("Check with an unknown key: got error %v, want Unauthenticated", err)
 	}
-	if _, err := holder.Check(soon(t), body("refused", "127.0.0.1:7"), patience); !fault.Is(err, fault.Denied) {
-		t.Errorf("a key that admits nobody: %v", err)
+	if _, err := holder.Check(timeoutContext(t), body("refused", "127.0.0.1:7"), patience); !fault.Is(err, fault.Denied) {
+		t.Errorf("Check for a join that would be refused: got error %v, want Denied", err)
 	}
 	if got := network.take(); got != nil || mesh.attempts.Load() != 0 {
-		t.Errorf("it connects to %q for those who cannot join, and the leader got %d joins", got, mesh.attempts.Load())
+		t.Errorf("refused checks caused the dials %q and %d joins at the leader, want none of either",
+			got, mesh.attempts.Load())
 	}
 }
 
@@ -103,9 +107,10 @@ func TestPortCheckPassesOnlyIfCallerResponds(t *testing.T) {
 	mesh.checks = &enroll.Checks{Decide: admitUnlessNamedRefused}
 	r := mesh.request(mesh.serve(mesh.certificate(false), nil,
 		&iapmeshv1.ControlNode{Address: mesh.serve(mesh.certificate(true), mesh.admit)}))
+
 	var address string
 	var nonce []byte
-	for attempt := 0; nonce == nil; attempt++ { // another test may take the port in between
+	for attempt := 0; nonce == nil; attempt++ { // retry, because another test may take the port in between
 		l, err := net.Listen("tcp", "127.0.0.1:0")
 		must.Do(t, errors.Join(err, l.Close()))
 		address = l.Addr().String()
@@ -116,26 +121,29 @@ func TestPortCheckPassesOnlyIfCallerResponds(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	for sent, want := range map[string]bool{string(nonce): true, "of another machine"[:16]: false} {
-		checked, err := r.Check(soon(t), &iapmeshv1.CheckJoinBody{GossipAddress: address, Nonce: []byte(sent)}, patience)
+		checked, err := r.Check(timeoutContext(t), &iapmeshv1.CheckJoinBody{GossipAddress: address, Nonce: []byte(sent)}, patience)
 		must.Do(t, err)
 		if len(checked.Ports) != 2 || checked.SourceAddress != "127.0.0.1" || checked.Local.String() != "127.0.0.1" {
-			t.Fatalf("%v from %v", checked.CheckJoinResponse, checked.Local)
+			t.Fatalf("Check = %v from local address %v, want 2 port results and 127.0.0.1 as both source and local address",
+				checked.CheckJoinResponse, checked.Local)
 		}
 		for _, p := range checked.Ports {
 			if ok := p.Result == iapmeshv1.CheckResult_CHECK_RESULT_OK; ok != want {
-				t.Errorf("with its own nonce: %t: %v", want, p)
+				t.Errorf("want port OK = %t (true only with the caller's own nonce), got %v", want, p)
 			}
 		}
 	}
 }
 
-func TestAnOlderControlNodeHasNoDryRun(t *testing.T) {
+func TestDryRunAgainstOlderControlNodeAdvisesUpgrade(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	r := mesh.request(mesh.serve(mesh.certificate(true), mesh.admit))
-	if _, err := r.Check(soon(t), &iapmeshv1.CheckJoinBody{}, 0); err == nil ||
+	if _, err := r.Check(timeoutContext(t), &iapmeshv1.CheckJoinBody{}, 0); err == nil ||
 		!strings.Contains(err.Error(), "upgrade it") || mesh.attempts.Load() != 0 {
-		t.Errorf("%v, and %d joins", err, mesh.attempts.Load())
+		t.Errorf("Check: got error %v and %d join attempts, want advice to upgrade and no attempts",
+			err, mesh.attempts.Load())
 	}
 }

@@ -28,28 +28,32 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestJoin(t *testing.T) {
+func TestJoinEnrollsNode(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	r := mesh.request(mesh.serve(mesh.certificate(true), mesh.admit))
-	e, err := enroll.Join(soon(t), r)
+
+	e, err := enroll.Join(timeoutContext(t), r)
 	must.Do(t, err)
 	if e.NodeID != keyring.NodeID(r.NodeKey.Public().(ed25519.PublicKey)) || e.MeshID != "m-1" ||
 		e.Revision.Index != 7 || len(e.Bundle) != 1 ||
 		len(e.Certificate.Certificate) != 2 || e.Certificate.Leaf == nil {
-		t.Errorf("enrollment: %+v", e)
+		t.Errorf("enrollment = %+v, want the node's ID, mesh m-1, revision index 7, one root and a parsed chain of two certificates",
+			e)
 	}
 	if mesh.last.SourceAddress != "127.0.0.1" || len(mesh.last.ExportedKeyingMaterial) != 32 {
-		t.Errorf("relayed: %+v", mesh.last)
+		t.Errorf("relayed request = %+v, want source 127.0.0.1 and 32 bytes of keying material", mesh.last)
 	}
 }
 
-// A joiner has a secret to sign with; it signs for a control node under its pin, or not at all.
+// A joining node signs with its provisioning secret only for a control node whose certificate chains to the
+// pinned root.
 func TestJoinerTrustsOnlyPinnedControlNodes(t *testing.T) {
 	t.Parallel()
 	mesh, other := newTestMesh(t), newTestMesh(t)
 	admin := mesh.certificate(true)
 	admin.Certificate = admin.Certificate[:1]
+
 	for name, tc := range map[string]struct {
 		cert     *tls.Certificate
 		wantText string
@@ -61,72 +65,78 @@ func TestJoinerTrustsOnlyPinnedControlNodes(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			cert := tc.cert
-			if cert.PrivateKey == nil { // its leaf is another mesh's
+			if cert.PrivateKey == nil { // a leaf from another mesh, presented with the pinned root
 				key := newKey(t)
 				cert = &tls.Certificate{Certificate: [][]byte{other.issue(key, true).Raw, mesh.authority.Certificate.Raw},
 					PrivateKey: key}
 			}
+
 			addr := mesh.serve(cert, func(context.Context, *iapmeshv1.RelayJoinRequest) (*iapmeshv1.JoinResponse, error) {
-				t.Error("it was asked")
+				t.Error("an untrusted server received the join request, want none sent")
 				return nil, errors.New("no")
 			})
-			if _, err := enroll.Join(soon(t), mesh.request(addr)); !fault.Is(err, fault.Unauthenticated) ||
+			if _, err := enroll.Join(timeoutContext(t), mesh.request(addr)); !fault.Is(err, fault.Unauthenticated) ||
 				!strings.Contains(err.Error(), tc.wantText) {
-				t.Errorf("%v, want unauthenticated, with %q", err, tc.wantText)
+				t.Errorf("Join: got error %v, want Unauthenticated with %q", err, tc.wantText)
 			}
 		})
 	}
 }
 
-// A node of the same mesh that is no control node is never asked to join by: it may say where control nodes
-// are, and no more.
+// A node of the same mesh that is not a control node never receives a join request. It may only point to
+// the control nodes.
 func TestNonControlNodeOnlyRedirects(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	asked := func(context.Context, *iapmeshv1.RelayJoinRequest) (*iapmeshv1.JoinResponse, error) {
-		t.Error("a plain node got a signature")
+		t.Error("a node that is not a trusted control node received a signed join request, want none sent")
 		return nil, errors.New("no")
 	}
+
 	control := mesh.serve(mesh.certificate(true), mesh.admit)
 	plain := mesh.serve(mesh.certificate(false), asked, &iapmeshv1.ControlNode{Address: control})
-	if _, err := enroll.Join(soon(t), mesh.request(plain)); err != nil {
-		t.Errorf("by way of a plain node: %v", err)
+	if _, err := enroll.Join(timeoutContext(t), mesh.request(plain)); err != nil {
+		t.Errorf("Join redirected by an ordinary node failed: %v", err)
 	}
-	// Where it points to has to prove itself like any other.
+
+	// The target of a redirect must authenticate like any other control node.
 	other := newTestMesh(t)
 	liar := mesh.serve(mesh.certificate(false), asked,
 		&iapmeshv1.ControlNode{Address: other.serve(other.certificate(true), asked)})
-	if _, err := enroll.Join(soon(t), mesh.request(liar)); !fault.Is(err, fault.Unauthenticated) {
-		t.Errorf("by way of a liar: %v", err)
+	if _, err := enroll.Join(timeoutContext(t), mesh.request(liar)); !fault.Is(err, fault.Unauthenticated) {
+		t.Errorf("Join redirected to another mesh: got error %v, want Unauthenticated", err)
 	}
 }
 
-// A man in the middle, even with a certificate of the mesh's own, cannot use what a joiner signed for them.
+// A man in the middle cannot reuse a joining node's signatures, even with a certificate from the mesh's own
+// CA.
 func TestSignaturesAreBoundToConnection(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	addr := mesh.serve(mesh.certificate(true), mesh.admit)
+
 	var stolen *iapmeshv1.JoinRequest
 	thief := mesh.serve(mesh.certificate(true),
 		func(_ context.Context, a *iapmeshv1.RelayJoinRequest) (*iapmeshv1.JoinResponse, error) {
 			stolen = a.Join
 			return nil, fault.New(fault.Denied, "thank you")
 		})
-	if _, err := enroll.Join(soon(t), mesh.request(thief)); !fault.Is(err, fault.Denied) {
-		t.Fatal(err)
+	if _, err := enroll.Join(timeoutContext(t), mesh.request(thief)); !fault.Is(err, fault.Denied) {
+		t.Fatalf("Join at the attacker: got error %v, want its Denied response", err)
 	}
+
 	if err := mesh.call(t, addr, stolen); !fault.Is(err, fault.Unauthenticated) {
-		t.Errorf("what was signed for another connection: %v", err)
+		t.Errorf("replay of a request signed for another connection: got error %v, want Unauthenticated", err)
 	}
 	if mesh.attempts.Load() != 1 || len(mesh.nodes) != 0 {
-		t.Errorf("%d attempts, nodes %v", mesh.attempts.Load(), mesh.nodes)
+		t.Errorf("attempts at the leader = %d, admitted nodes = %v; want 1 and none", mesh.attempts.Load(), mesh.nodes)
 	}
 }
 
-// call asks with a request as it is, on a connection of its own.
+// call sends the join request unchanged on a new connection.
 func (mesh *testMesh) call(t *testing.T, addr string, req *iapmeshv1.JoinRequest) error {
 	t.Helper()
-	conn, err := (peer.Pinned{Pin: mesh.secret.Pin()}).Dial(soon(t), addr)
+	conn, err := (peer.Pinned{Pin: mesh.secret.Pin()}).Dial(timeoutContext(t), addr)
 	must.Do(t, err)
 	defer conn.Close()
 	return mesh.callOver(t, conn, req)
@@ -137,15 +147,16 @@ func (mesh *testMesh) callOver(t *testing.T, conn *peer.Conn, req *iapmeshv1.Joi
 	client, err := grpc.NewClient("passthrough:///x", conn.DialOptions()...)
 	must.Do(t, err)
 	defer client.Close()
-	_, err = iapmeshv1.NewEnrollServiceClient(client).Join(soon(t), req)
+	_, err = iapmeshv1.NewEnrollServiceClient(client).Join(timeoutContext(t), req)
 	return fault.FromStatus(err)
 }
 
-// Whatever of a request is changed or exchanged on the way, a signature no longer holds.
+// If any part of a request is changed or swapped in transit, one of its signatures fails to verify.
 func TestSignaturesCoverEntireRequest(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	addr := mesh.serve(mesh.certificate(true), mesh.admit)
+
 	for name, change := range map[string]func(*iapmeshv1.JoinBody, *iapmeshv1.JoinRequest,
 		*[32]byte, map[keyring.JoinSigner]ed25519.PrivateKey){
 		"another request for a certificate": func(b *iapmeshv1.JoinBody, _ *iapmeshv1.JoinRequest, _ *[32]byte,
@@ -171,10 +182,11 @@ func TestSignaturesCoverEntireRequest(t *testing.T) {
 		},
 	} {
 		r := mesh.request(addr)
-		conn, err := (peer.Pinned{Pin: mesh.secret.Pin()}).Dial(soon(t), addr)
+		conn, err := (peer.Pinned{Pin: mesh.secret.Pin()}).Dial(timeoutContext(t), addr)
 		must.Do(t, err)
 		csr, err := keyring.NewCSR(r.NodeKey)
 		must.Do(t, err)
+
 		body := &iapmeshv1.JoinBody{Version: 1, JoinId: r.JoinID[:], KeyId: mesh.secret.ID(), Csr: csr,
 			SessionPublicKey: r.SessionKey.Public().(ed25519.PublicKey), Region: "eu-west"}
 		req := &iapmeshv1.JoinRequest{}
@@ -182,6 +194,7 @@ func TestSignaturesCoverEntireRequest(t *testing.T) {
 			keyring.SignerProvisioning: mesh.secret.PrivateKey(), keyring.SignerNode: r.NodeKey,
 			keyring.SignerSession: r.SessionKey,
 		}
+
 		state := conn.ConnectionState()
 		exported, err := state.ExportKeyingMaterial(enroll.ExporterLabel, nil, 32)
 		must.Do(t, err)
@@ -196,8 +209,9 @@ func TestSignaturesCoverEntireRequest(t *testing.T) {
 			*into, err = keyring.SignJoin(signer, keys[signer], ekm, req.Body)
 			must.Do(t, err)
 		}
+
 		if err := mesh.callOver(t, conn, req); !fault.Is(err, fault.Unauthenticated) {
-			t.Errorf("%s: %v, want unauthenticated", name, err)
+			t.Errorf("%s: got error %v, want Unauthenticated", name, err)
 		}
 		conn.Close()
 	}
@@ -213,14 +227,15 @@ func TestRequestIsRetriedAfterLostResponse(t *testing.T) {
 		}
 		return a, err
 	}
-	e, err := enroll.Join(soon(t), mesh.request(mesh.serve(mesh.certificate(true), mesh.admit)))
+
+	e, err := enroll.Join(timeoutContext(t), mesh.request(mesh.serve(mesh.certificate(true), mesh.admit)))
 	must.Do(t, err)
 	if len(mesh.nodes) != 1 || e.NodeID == "" || mesh.attempts.Load() != 3 {
-		t.Errorf("nodes %v after %d attempts", mesh.nodes, mesh.attempts.Load())
+		t.Errorf("admitted nodes = %v after %d attempts, want one node after 3", mesh.nodes, mesh.attempts.Load())
 	}
 }
 
-func TestARefusalIsFinal(t *testing.T) {
+func TestJoinDoesNotRetryAfterRefusal(t *testing.T) {
 	t.Parallel()
 	for _, kind := range fault.Kinds() {
 		if kind == fault.Unavailable {
@@ -230,15 +245,17 @@ func TestARefusalIsFinal(t *testing.T) {
 		mesh.answer = func(*iapmeshv1.JoinResponse, error) (*iapmeshv1.JoinResponse, error) {
 			return nil, fault.New(kind, "no")
 		}
-		if _, err := enroll.Join(soon(t), mesh.request(mesh.serve(mesh.certificate(true), mesh.admit))); !fault.Is(err, kind) ||
+
+		if _, err := enroll.Join(timeoutContext(t), mesh.request(mesh.serve(mesh.certificate(true), mesh.admit))); !fault.Is(err, kind) ||
 			mesh.attempts.Load() != 1 {
-			t.Errorf("%v: %v after %d attempts", kind, err, mesh.attempts.Load())
+			t.Errorf("refusal of kind %v: got error %v after %d attempts, want the same kind after 1",
+				kind, err, mesh.attempts.Load())
 		}
 	}
 }
 
-// After a rotation of the CA the answer holds cross certificates beside the roots: they are presented, and
-// none is trusted.
+// After a CA rotation, the response contains cross-certificates as well as roots. The node presents the
+// cross-certificates in its chain, but does not trust them as roots.
 func TestCrossCertificatesAreNotRoots(t *testing.T) {
 	t.Parallel()
 	mesh, next := newTestMesh(t), newTestMesh(t)
@@ -248,16 +265,18 @@ func TestCrossCertificatesAreNotRoots(t *testing.T) {
 		a.Bundle = [][]byte{cross.Raw, mesh.authority.Certificate.Raw, next.authority.Certificate.Raw}
 		return a, err
 	}
-	e, err := enroll.Join(soon(t), mesh.request(mesh.serve(mesh.certificate(true), mesh.admit)))
+
+	e, err := enroll.Join(timeoutContext(t), mesh.request(mesh.serve(mesh.certificate(true), mesh.admit)))
 	must.Do(t, err)
 	if len(e.Bundle) != 2 || !e.Bundle[0].Equal(mesh.authority.Certificate) ||
 		!e.Bundle[1].Equal(next.authority.Certificate) || len(e.Certificate.Certificate) != 4 {
-		t.Errorf("%d roots, a chain of %d", len(e.Bundle), len(e.Certificate.Certificate))
+		t.Errorf("got %d roots and a chain of %d certificates, want the 2 real roots and a chain of 4",
+			len(e.Bundle), len(e.Certificate.Certificate))
 	}
 }
 
-// What comes back is checked: a certificate for another key, or under another root, would make this node
-// somebody else's.
+// The joining node validates the response. A certificate for another key or under another root would give
+// it the wrong identity.
 func TestInvalidResponseIsRejected(t *testing.T) {
 	t.Parallel()
 	other := newTestMesh(t)
@@ -291,8 +310,9 @@ func TestInvalidResponseIsRejected(t *testing.T) {
 			change(mesh, a)
 			return a, err
 		}
-		if e, err := enroll.Join(soon(t), mesh.request(mesh.serve(mesh.certificate(true), mesh.admit))); err == nil {
-			t.Errorf("%s: %+v", name, e)
+
+		if e, err := enroll.Join(timeoutContext(t), mesh.request(mesh.serve(mesh.certificate(true), mesh.admit))); err == nil {
+			t.Errorf("%s: Join accepted the response as %+v, want an error", name, e)
 		}
 	}
 }
@@ -304,10 +324,12 @@ func TestJoinStopsWhenContextIsDone(t *testing.T) {
 	defer cancel()
 	if _, err := enroll.Join(ctx, mesh.request("127.0.0.1:1")); !fault.Is(err, fault.Unavailable) ||
 		!errors.Is(err, context.DeadlineExceeded) {
-		t.Errorf("%v", err)
+		t.Errorf("Join that runs past its context's deadline: got error %v, want Unavailable wrapping DeadlineExceeded",
+			err)
 	}
+
 	if _, err := enroll.Join(t.Context(), mesh.request()); !fault.Is(err, fault.Invalid) {
-		t.Errorf("no address: %v", err)
+		t.Errorf("Join without an address: got error %v, want Invalid", err)
 	}
 }
 
@@ -317,20 +339,21 @@ func TestOlderTLSAndOtherProtocolsAreRefused(t *testing.T) {
 	addr := mesh.serve(mesh.certificate(true), mesh.admit)
 	pool := x509.NewCertPool()
 	pool.AddCert(mesh.authority.Certificate)
+
 	for name, c := range map[string]*tls.Config{
 		"TLS 1.2":  {MaxVersion: tls.VersionTLS12, NextProtos: []string{peer.ProtoJoin}},
 		"no ALPN":  {},
 		"HTTP/2":   {NextProtos: []string{"h2"}},
 		"HTTP/1.1": {NextProtos: []string{"http/1.1"}},
 	} {
-		c.InsecureSkipVerify = true // what is tested is what the server refuses
+		c.InsecureSkipVerify = true // only the server's checks are under test
 		conn, err := tls.Dial("tcp", addr, c)
 		if err == nil {
 			_, err = conn.Read(make([]byte, 1))
 			conn.Close()
 		}
 		if err == nil || errors.Is(err, io.EOF) && name == "TLS 1.2" {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: got error %v, want the server to refuse the connection", name, err)
 		}
 	}
 }
@@ -342,61 +365,67 @@ func TestOversizedRequestIsRejectedUnread(t *testing.T) {
 	for size, kind := range map[int]fault.Kind{0: fault.Unauthenticated,
 		keyring.MaxJoinBody + 1: fault.Unauthenticated, 1 << 20: fault.Exhausted} {
 		if err := mesh.call(t, addr, &iapmeshv1.JoinRequest{Body: make([]byte, size)}); !fault.Is(err, kind) {
-			t.Errorf("%d bytes: %v, want %v", size, err, kind)
+			t.Errorf("body of %d bytes: got error %v, want %v", size, err, kind)
 		}
 	}
+
 	if mesh.attempts.Load() != 0 {
-		t.Errorf("the leader was asked %d times", mesh.attempts.Load())
+		t.Errorf("invalid requests reached the leader %d times, want 0", mesh.attempts.Load())
 	}
 }
 
-// Two hundred that stall, at every stage, keep a real one waiting for nothing.
+// Two hundred connections that stall before or after the TLS handshake must not delay a legitimate join.
 func TestStalledJoinersDoNotBlockOthers(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	addr := mesh.serve(mesh.certificate(true), mesh.admit)
+
 	var stalled sync.WaitGroup
 	for i := range 200 {
 		stalled.Go(func() {
-			if i%2 == 0 { // says nothing at all
+			if i%2 == 0 { // stalls before the handshake
 				if c, err := net.Dial("tcp", addr); err == nil {
 					t.Cleanup(func() { c.Close() })
 				}
 				return
 			}
-			// Says nothing after the handshake.
+			// This connection stalls after the handshake.
 			if c, err := (peer.Pinned{Pin: mesh.secret.Pin()}).Dial(t.Context(), addr); err == nil {
 				t.Cleanup(func() { c.Close() })
 			}
 		})
 	}
 	stalled.Wait()
-	if _, err := enroll.Join(soon(t), mesh.request(addr)); err != nil {
-		t.Errorf("a real one: %v", err)
+
+	if _, err := enroll.Join(timeoutContext(t), mesh.request(addr)); err != nil {
+		t.Errorf("legitimate join during the stalled connections failed: %v", err)
 	}
 }
 
-// Who asks too often is told to wait, and is admitted when it has waited; the leader hears little of it.
+// A client that sends too many requests is told to wait, and is admitted after waiting. Few of its requests
+// reach the leader.
 func TestFloodIsRateLimited(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	addr := mesh.serve(mesh.certificate(true), mesh.admit)
-	refused, line := false, mesh.dial(addr)
-	// Faster than two a second, however slow the machine.
+
+	refused, conn := false, mesh.dial(addr)
+	// Requests without a pause exceed the limit of two per second, even on a slow machine.
 	for deadline := time.Now().Add(patience); !refused && time.Now().Before(deadline); {
-		err := line.join(t, &iapmeshv1.JoinRequest{Body: []byte{0x08, 0x01}})
+		err := conn.join(t, &iapmeshv1.JoinRequest{Body: []byte{0x08, 0x01}})
 		refused = fault.Is(err, fault.Unavailable) && strings.Contains(err.Error(), "too many attempts")
 	}
 	if !refused {
-		t.Errorf("%d attempts without a pause are none too many", mesh.attempts.Load())
+		t.Errorf("%d attempts without a pause were not rate limited, want \"too many attempts\"", mesh.attempts.Load())
 	}
-	if _, err := enroll.Join(soon(t), mesh.request(addr)); err != nil {
-		t.Errorf("who waits: %v", err)
+
+	if _, err := enroll.Join(timeoutContext(t), mesh.request(addr)); err != nil {
+		t.Errorf("Join that waits for the rate limit failed: %v", err)
 	}
 }
 
-// An attacker who knows only a key's id can flood the control nodes with joins in its name, from many
-// addresses. Whoever holds the key still joins.
+// An attacker who knows only a key's ID can flood the control nodes with joins for that key, from many
+// addresses. A node that has the key must still be able to join.
 func TestFloodWithKeyIDDoesNotLockOutKeyHolder(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
@@ -405,17 +434,17 @@ func TestFloodWithKeyIDDoesNotLockOutKeyHolder(t *testing.T) {
 		body, err := proto.Marshal(&iapmeshv1.JoinBody{Version: 1, KeyId: id})
 		must.Do(t, err)
 		if !mesh.flood(t, addr, body) {
-			t.Errorf("a flood that names key %q meets no limit", id)
+			t.Errorf("a flood of joins for key %q was not rate limited, want \"too many attempts\"", id)
 		}
 	}
 
-	if _, err := enroll.Join(soon(t), mesh.request(addr)); err != nil {
-		t.Errorf("join with the key: %v", err)
+	if _, err := enroll.Join(timeoutContext(t), mesh.request(addr)); err != nil {
+		t.Errorf("Join by the key's holder after the flood failed: %v", err)
 	}
 }
 
-// flood sends a join again and again until the key's limit refuses it. Each source address stays far below
-// its own limit.
+// flood repeats a join request until the per-key rate limit refuses it, and reports whether that happened.
+// Each source address stays far below its own limit.
 func (mesh *testMesh) flood(t *testing.T, addr string, body []byte) bool {
 	t.Helper()
 	loopback.Require(t, "127.0.0.2", "127.0.0.249")
@@ -443,6 +472,7 @@ func FuzzJoin(f *testing.F) {
 	joins, err := port.Listen(peer.ProtoJoin, peer.Nobody)
 	must.Do(f, err)
 	mesh.run(port.Run)
+
 	client, err := (peer.Pinned{Pin: mesh.secret.Pin()}).Dial(context.Background(), l.Addr().String())
 	must.Do(f, err)
 	f.Cleanup(func() { client.Close() })
@@ -464,7 +494,7 @@ func FuzzJoin(f *testing.F) {
 		resp, err := server.Join(ctx, &iapmeshv1.JoinRequest{Body: body, ProvisioningSignature: signature,
 			NodeSignature: signature, SessionSignature: signature})
 		if err == nil {
-			t.Fatalf("admitted: %v", resp)
+			t.Fatalf("a fuzzed request was admitted with %v, want an error", resp)
 		}
 		if kind := fault.KindOf(err); kind != fault.Unauthenticated && kind != fault.Invalid {
 			t.Fatal(fmt.Errorf("%v: %w", kind, err))

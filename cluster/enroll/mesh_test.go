@@ -23,19 +23,19 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// patience bounds every wait; a test that works never reaches it.
+// patience is the timeout for every wait. A passing test never reaches it.
 const patience = 2 * time.Minute
 
-// testMesh is a mesh's root, and a leader that verifies what it is handed as the real one does, then issues a
-// certificate.
+// testMesh holds a mesh's root CA and a fake leader. Like the real leader, it verifies each join request
+// and then issues a certificate.
 type testMesh struct {
 	t         testing.TB
 	authority keyring.Authority
 	caKey     ed25519.PrivateKey
 	secret    keyring.ProvisioningSecret
-	checks    *enroll.Checks // nil: as before 0.4
+	checks    *enroll.Checks // if nil, the server does not support dry runs, like releases before 0.4
 
-	accepted atomic.Int64 // connections
+	accepted atomic.Int64 // number of accepted connections
 	attempts atomic.Int64
 	mu       sync.Mutex
 	last     *iapmeshv1.RelayJoinRequest // guarded by mu
@@ -54,7 +54,7 @@ func newTestMesh(t testing.TB) *testMesh {
 	return mesh
 }
 
-// Snapshot implements peer.Trust: joins are served to strangers, and ask for no view.
+// Snapshot implements peer.Trust. Joins come from anonymous clients, so no view is needed.
 func (*testMesh) Snapshot() *keyring.Snapshot { return nil }
 
 func (mesh *testMesh) issue(key ed25519.PrivateKey, control bool) *x509.Certificate {
@@ -71,14 +71,14 @@ func (mesh *testMesh) issue(key ed25519.PrivateKey, control bool) *x509.Certific
 	return cert
 }
 
-// certificate is a server's, with the root behind it.
+// certificate returns a server certificate, with the root as the second certificate of its chain.
 func (mesh *testMesh) certificate(control bool) *tls.Certificate {
 	key := newKey(mesh.t)
 	return &tls.Certificate{Certificate: [][]byte{mesh.issue(key, control).Raw, mesh.authority.Certificate.Raw},
 		PrivateKey: key}
 }
 
-// admit is the leader.
+// admit handles a relayed join request as the leader would.
 func (mesh *testMesh) admit(_ context.Context, a *iapmeshv1.RelayJoinRequest) (*iapmeshv1.JoinResponse, error) {
 	mesh.attempts.Add(1)
 	mesh.mu.Lock()
@@ -96,6 +96,7 @@ func (mesh *testMesh) decide(a *iapmeshv1.RelayJoinRequest) (*iapmeshv1.JoinResp
 	if err := proto.Unmarshal(a.Join.Body, &body); err != nil {
 		return nil, err
 	}
+
 	ekm := [32]byte(a.ExportedKeyingMaterial)
 	if body.KeyId != mesh.secret.ID() {
 		return nil, fault.New(fault.Unauthenticated, "join: unauthenticated")
@@ -104,6 +105,7 @@ func (mesh *testMesh) decide(a *iapmeshv1.RelayJoinRequest) (*iapmeshv1.JoinResp
 	if err != nil {
 		return nil, err
 	}
+
 	for signer, s := range map[keyring.JoinSigner]struct {
 		key       ed25519.PublicKey
 		signature []byte
@@ -116,11 +118,13 @@ func (mesh *testMesh) decide(a *iapmeshv1.RelayJoinRequest) (*iapmeshv1.JoinResp
 			return nil, err
 		}
 	}
+
 	id := keyring.NodeID(csr.PublicKey.(ed25519.PublicKey))
 	if have, ok := mesh.nodes[string(body.JoinId)]; ok && have != id {
 		return nil, fault.New(fault.Conflict, "another's join id")
 	}
 	mesh.nodes[string(body.JoinId)] = id
+
 	cert, err := keyring.IssueNode(mesh.authority, mesh.caKey, csr,
 		keyring.NodeTemplate{TrustDomain: "mesh.test", Region: body.Region, NodeID: id, Now: time.Now()})
 	if err != nil {
@@ -133,13 +137,13 @@ func (mesh *testMesh) decide(a *iapmeshv1.RelayJoinRequest) (*iapmeshv1.JoinResp
 	}, nil
 }
 
-// counting counts the connections that it accepts.
-type counting struct {
+// countingListener counts the connections that it accepts.
+type countingListener struct {
 	net.Listener
 	accepted *atomic.Int64
 }
 
-func (l counting) Accept() (net.Conn, error) {
+func (l countingListener) Accept() (net.Conn, error) {
 	c, err := l.Listener.Accept()
 	if err == nil {
 		l.accepted.Add(1)
@@ -147,18 +151,20 @@ func (l counting) Accept() (net.Conn, error) {
 	return c, err
 }
 
-// serve runs a node's mesh port with the join protocol; admit is nil on one that is no control node.
+// serve runs a node's mesh port with the join protocol, and returns its address. Pass a nil admit for a
+// node that is not a control node.
 func (mesh *testMesh) serve(cert *tls.Certificate, admit enroll.Admit, locate ...*iapmeshv1.ControlNode) string {
 	mesh.t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	must.Do(mesh.t, err)
 	id, err := peer.NewIdentity(cert)
 	must.Do(mesh.t, err)
-	port, err := peer.NewPort(peer.Config{Listener: counting{l, &mesh.accepted}, Identity: id, Trust: mesh,
+	port, err := peer.NewPort(peer.Config{Listener: countingListener{l, &mesh.accepted}, Identity: id, Trust: mesh,
 		HandshakeTimeout: patience, AnonymousLifetime: time.Hour})
 	must.Do(mesh.t, err)
 	joins, err := port.Listen(peer.ProtoJoin, peer.Nobody)
 	must.Do(mesh.t, err)
+
 	server := enroll.NewServer(admit, func() []*iapmeshv1.ControlNode { return locate },
 		slog.New(slog.DiscardHandler), nil)
 	server.KeyOf = func(id string) ed25519.PublicKey {
@@ -167,13 +173,15 @@ func (mesh *testMesh) serve(cert *tls.Certificate, admit enroll.Admit, locate ..
 		}
 		return nil
 	}
+
 	if mesh.checks != nil && admit != nil {
 		mesh.checks.PublicKey = func(_ context.Context, id string) (ed25519.PublicKey, error) {
 			return server.KeyOf(id), nil
 		}
 		server.ServeChecks(*mesh.checks)
 	}
-	mesh.run(port.Run) // ends last: it closes the server's listener
+
+	mesh.run(port.Run) // stops last, because it closes the server's listener
 	mesh.run(func(ctx context.Context) error { return server.Run(ctx, joins) })
 	return l.Addr().String()
 }
@@ -185,19 +193,19 @@ func (mesh *testMesh) run(f func(context.Context) error) {
 	mesh.t.Cleanup(func() {
 		cancel()
 		if err := <-done; err != nil {
-			mesh.t.Errorf("run: %v", err)
+			mesh.t.Errorf("Run returned an unexpected error: %v", err)
 		}
 	})
 }
 
-// request is a fresh node's.
+// request returns the join request of a new node.
 func (mesh *testMesh) request(addresses ...string) enroll.Request {
 	mesh.t.Helper()
 	return mesh.requestOf(mesh.t, addresses...)
 }
 
-// requestOf is request for a test within the mesh's test: a fuzz target's functions are not to be called by
-// what it fuzzes.
+// requestOf is like request, but reports failures to t. Fuzz functions need it, because they must not call
+// methods of the enclosing testing.F.
 func (mesh *testMesh) requestOf(t testing.TB, addresses ...string) enroll.Request {
 	t.Helper()
 	r := enroll.Request{
@@ -217,7 +225,7 @@ func newKey(t testing.TB) ed25519.PrivateKey {
 	return k
 }
 
-func soon(t testing.TB) context.Context {
+func timeoutContext(t testing.TB) context.Context {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), patience)
 	t.Cleanup(cancel)

@@ -20,20 +20,21 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// memberships is a control node that knows one node.
-type memberships struct {
+// membershipServer is a control node that knows a single node, which is revoked.
+type membershipServer struct {
 	*testMesh
-	addr string
-	key  ed25519.PrivateKey
-	id   string
-	told atomic.Int64 // calls that told what it remembers
+	addr          string
+	key           ed25519.PrivateKey
+	id            string
+	denialReports atomic.Int64 // number of accepted ReportDenials calls
 }
 
-func newMemberships(t testing.TB, control bool) *memberships {
+func newMembershipServer(t testing.TB, control bool) *membershipServer {
 	t.Helper()
-	s := &memberships{testMesh: newTestMesh(t), key: newKey(t)}
+	s := &membershipServer{testMesh: newTestMesh(t), key: newKey(t)}
 	pub := s.key.Public().(ed25519.PublicKey)
 	s.id = keyring.NodeID(pub)
+
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	must.Do(t, err)
 	id, err := peer.NewIdentity(s.certificate(true))
@@ -43,6 +44,7 @@ func newMemberships(t testing.TB, control bool) *memberships {
 	must.Do(t, err)
 	joins, err := port.Listen(peer.ProtoJoin, peer.Nobody)
 	must.Do(t, err)
+
 	server := enroll.NewServer(s.admit, nil, slog.New(slog.DiscardHandler), nil)
 	if control {
 		server.AnswerMembership(s.find)
@@ -50,13 +52,14 @@ func newMemberships(t testing.TB, control bool) *memberships {
 			AnnounceRestore: func() (*iapmeshv1.AnnounceRestoreResponse, error) { return &iapmeshv1.AnnounceRestoreResponse{}, nil }, ReportDenials: s.reportDenials,
 		})
 	}
+
 	s.run(port.Run)
 	s.run(func(ctx context.Context) error { return server.Run(ctx, joins) })
 	s.addr = l.Addr().String()
 	return s
 }
 
-func (s *memberships) find(node string) *iapmeshv1.Node {
+func (s *membershipServer) find(node string) *iapmeshv1.Node {
 	if node != s.id {
 		return nil
 	}
@@ -64,23 +67,24 @@ func (s *memberships) find(node string) *iapmeshv1.Node {
 		State: iapmeshv1.NodeState_NODE_STATE_REVOKED, Reason: "stolen"}
 }
 
-func (s *memberships) ask(
+func (s *membershipServer) ask(
 	t *testing.T, node string, key ed25519.PrivateKey,
 ) (*iapmeshv1.MembershipStatusResponse, error) {
 	t.Helper()
-	conn, err := (peer.Pinned{Pin: s.secret.Pin()}).Dial(soon(t), s.addr)
+	conn, err := (peer.Pinned{Pin: s.secret.Pin()}).Dial(timeoutContext(t), s.addr)
 	must.Do(t, err)
 	defer conn.Close()
-	return enroll.MembershipStatus(soon(t), conn, node, key)
+	return enroll.MembershipStatus(timeoutContext(t), conn, node, key)
 }
 
 func TestMembershipStatusRequiresNodeKey(t *testing.T) {
 	t.Parallel()
-	s := newMemberships(t, true)
+	s := newMembershipServer(t, true)
 	resp, err := s.ask(t, s.id, s.key)
 	if err != nil || resp.State != iapmeshv1.NodeState_NODE_STATE_REVOKED || resp.Reason != "stolen" {
-		t.Errorf("%v, %v", resp, err)
+		t.Errorf("MembershipStatus = %v, %v; want state REVOKED with the reason \"stolen\"", resp, err)
 	}
+
 	for name, tc := range map[string]struct {
 		node string
 		key  ed25519.PrivateKey
@@ -89,41 +93,45 @@ func TestMembershipStatusRequiresNodeKey(t *testing.T) {
 		"of nobody": {"", s.key},
 	} {
 		if _, err := s.ask(t, tc.node, tc.key); !fault.Is(err, fault.Unauthenticated) {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("MembershipStatus %s: got error %v, want Unauthenticated", name, err)
 		}
 	}
-	plain := newMemberships(t, false)
+
+	plain := newMembershipServer(t, false)
 	if _, err := plain.ask(t, plain.id, plain.key); !fault.Is(err, fault.Denied) {
-		t.Errorf("by a node that is no control node: %v", err)
+		t.Errorf("MembershipStatus at a node that is not a control node: got error %v, want Denied", err)
 	}
 }
 
 func TestMembershipStatusIsServedUnderOldName(t *testing.T) {
 	t.Parallel()
-	s := newMemberships(t, true)
-	conn, err := (peer.Pinned{Pin: s.secret.Pin()}).Dial(soon(t), s.addr)
+	s := newMembershipServer(t, true)
+	conn, err := (peer.Pinned{Pin: s.secret.Pin()}).Dial(timeoutContext(t), s.addr)
 	must.Do(t, err)
+
 	req := &iapmeshv1.MembershipStatusRequest{NodeId: s.id,
-		Signature: ed25519.Sign(s.key, keyring.MembershipMessage(exported(t, conn), s.id))}
+		Signature: ed25519.Sign(s.key, keyring.MembershipMessage(keyingMaterial(t, conn), s.id))}
 	client, err := grpc.NewClient("passthrough:///x", conn.DialOptions()...)
 	must.Do(t, err)
 	defer client.Close()
+
 	resp := &iapmeshv1.MembershipStatusResponse{}
-	if err := client.Invoke(soon(t), "/iapmesh.v1.EnrollService/Standing", req, resp); resp.Reason != "stolen" {
-		t.Errorf("%v, %v", resp, err)
+	if err := client.Invoke(timeoutContext(t), "/iapmesh.v1.EnrollService/Standing", req, resp); resp.Reason != "stolen" {
+		t.Errorf("call under the old name Standing = %v, %v; want the reason \"stolen\"", resp, err)
 	}
 }
 
-// What was signed for one connection says nothing on another.
+// A signature that was made for one connection must be invalid on another.
 func TestMembershipSignatureIsBoundToConnection(t *testing.T) {
 	t.Parallel()
-	s := newMemberships(t, true)
-	conn, err := (peer.Pinned{Pin: s.secret.Pin()}).Dial(soon(t), s.addr)
+	s := newMembershipServer(t, true)
+	conn, err := (peer.Pinned{Pin: s.secret.Pin()}).Dial(timeoutContext(t), s.addr)
 	must.Do(t, err)
 	defer conn.Close()
-	other, err := (peer.Pinned{Pin: s.secret.Pin()}).Dial(soon(t), s.addr)
+	other, err := (peer.Pinned{Pin: s.secret.Pin()}).Dial(timeoutContext(t), s.addr)
 	must.Do(t, err)
 	defer other.Close()
+
 	state := other.ConnectionState()
 	ekm, err := state.ExportKeyingMaterial(enroll.ExporterLabel, nil, 32)
 	must.Do(t, err)
@@ -131,27 +139,30 @@ func TestMembershipSignatureIsBoundToConnection(t *testing.T) {
 	server.AnswerMembership(s.find)
 	ctx := grpcpeer.NewContext(t.Context(),
 		&grpcpeer.Peer{Addr: conn.RemoteAddr(), AuthInfo: peer.AuthInfo{Conn: conn}})
+
 	req := &iapmeshv1.MembershipStatusRequest{NodeId: s.id,
 		Signature: ed25519.Sign(s.key, keyring.MembershipMessage([32]byte(ekm), s.id))}
 	if _, err := server.MembershipStatus(ctx, req); !fault.Is(err, fault.Unauthenticated) {
-		t.Errorf("replayed on another connection: %v", err)
+		t.Errorf("signature made for another connection: got error %v, want Unauthenticated", err)
 	}
+
 	state = conn.ConnectionState()
 	ekm, err = state.ExportKeyingMaterial(enroll.ExporterLabel, nil, 32)
 	must.Do(t, err)
 	req.Signature = ed25519.Sign(s.key, keyring.MembershipMessage([32]byte(ekm), s.id))
 	if _, err := server.MembershipStatus(ctx, req); err != nil {
-		t.Errorf("on its own connection: %v", err)
+		t.Errorf("signature made for this connection was rejected: %v", err)
 	}
 }
 
 func FuzzMembershipStatus(f *testing.F) {
-	s := newMemberships(f, true)
+	s := newMembershipServer(f, true)
 	conn, err := (peer.Pinned{Pin: s.secret.Pin()}).Dial(context.Background(), s.addr)
 	must.Do(f, err)
 	f.Cleanup(func() { conn.Close() })
 	ctx := grpcpeer.NewContext(context.Background(),
 		&grpcpeer.Peer{Addr: conn.RemoteAddr(), AuthInfo: peer.AuthInfo{Conn: conn}})
+
 	f.Add(s.id, make([]byte, ed25519.SignatureSize))
 	f.Add("", []byte{})
 	f.Add("n-\xff", []byte("signature"))
@@ -160,7 +171,7 @@ func FuzzMembershipStatus(f *testing.F) {
 		server.AnswerMembership(s.find)
 		if resp, err := server.MembershipStatus(ctx, &iapmeshv1.MembershipStatusRequest{NodeId: node,
 			Signature: signature}); !fault.Is(err, fault.Unauthenticated) {
-			t.Fatalf("answered: %v, %v", resp, err)
+			t.Fatalf("MembershipStatus with a fuzzed signature = %v, %v; want Unauthenticated", resp, err)
 		}
 	})
 }

@@ -14,14 +14,14 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Strangers at its own address must not keep a node from telling what it remembers: nobody else may know of a
-// revocation.
+// Unauthenticated clients at the node's own address must not keep it from reporting its denials, because it
+// may be the only node that knows of a revocation.
 func TestUnauthenticatedClientsDoNotBlockDenialReports(t *testing.T) {
 	t.Parallel()
-	s := newMemberships(t, true)
+	s := newMembershipServer(t, true)
 	pinned := peer.Pinned{Pin: s.secret.Pin()}
-	const calls = 40 // more than strangers get at once
-	tell := func(ctx context.Context, r enroll.Restored, body []byte, sign bool) error {
+	const calls = 40 // more than the burst limit for unauthenticated clients
+	report := func(ctx context.Context, r enroll.Restored, body []byte, sign bool) error {
 		req := &iapmeshv1.ReportDenialsRequest{Body: body, Signature: make([]byte, 64)}
 		if sign {
 			var err error
@@ -31,38 +31,42 @@ func TestUnauthenticatedClientsDoNotBlockDenialReports(t *testing.T) {
 		_, err := r.Client.ReportDenials(ctx, req)
 		return fault.FromStatus(err)
 	}
+
 	body, err := proto.Marshal(&iapmeshv1.DenialReport{NodeId: s.id, Epoch: 2, Last: true})
 	must.Do(t, err)
-	must.Do(t, enroll.AskRestored(soon(t), pinned, s.addr, func(ctx context.Context, r enroll.Restored) error {
+
+	must.Do(t, enroll.AskRestored(timeoutContext(t), pinned, s.addr, func(ctx context.Context, r enroll.Restored) error {
 		refused := 0
-		// More, should the machine have stood still meanwhile.
+		// Keep going past calls if the machine was so slow that the rate limit has not applied yet.
 		for i := 0; i < calls || refused == 0 && i < 100*calls; i++ {
-			if err := tell(ctx, r, body, false); fault.Is(err, fault.Unavailable) {
+			if err := report(ctx, r, body, false); fault.Is(err, fault.Unavailable) {
 				refused++
 			} else if !fault.Is(err, fault.Denied) {
-				t.Errorf("without a signature: %v", err)
+				t.Errorf("unsigned report: got error %v, want Denied or Unavailable", err)
 			}
 		}
 		if refused == 0 {
-			t.Error("a stranger may ask as often as it likes")
+			t.Error("unsigned reports were never rate limited, want at least one Unavailable")
 		}
+
 		for range calls {
-			must.Do(t, tell(ctx, r, body, true))
+			must.Do(t, report(ctx, r, body, true))
 		}
 		return nil
 	}))
-	if got := s.told.Load(); got != calls {
-		t.Errorf("%d calls arrived, want %d", got, calls)
+
+	if got := s.denialReports.Load(); got != calls {
+		t.Errorf("accepted reports = %d, want %d", got, calls)
 	}
 }
 
-// reportDenials takes what the one node tells.
-func (s *memberships) reportDenials(
+// reportDenials verifies and counts a denial report from the known node.
+func (s *membershipServer) reportDenials(
 	_ context.Context, req *iapmeshv1.ReportDenialsRequest, ekm [32]byte,
 ) (*iapmeshv1.ReportDenialsResponse, error) {
 	if err := keyring.VerifyDenialReport(s.find(s.id).PublicKey, ekm, req.Body, req.Signature); err != nil {
 		return nil, err
 	}
-	s.told.Add(1)
+	s.denialReports.Add(1)
 	return &iapmeshv1.ReportDenialsResponse{}, nil
 }

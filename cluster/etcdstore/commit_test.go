@@ -11,11 +11,11 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// The command signs a revocation only if the mesh is Unavailable.
-func TestACommitToAFullEtcdIsInDoubt(t *testing.T) {
+// The error kind matters, because the CLI signs a revocation itself only if the mesh is Unavailable.
+func TestCommitToFullEtcdIsInDoubt(t *testing.T) {
 	t.Parallel()
 	err := etcdstore.Failure(rpctypes.ErrNoSpace)
 	if !errors.Is(err, store.ErrInDoubt) || !fault.Is(err, fault.Unavailable) {
-		t.Errorf("%v, of kind %v", err, fault.KindOf(err))
+		t.Errorf("error for ErrNoSpace = %v, of kind %v; want ErrInDoubt, of kind Unavailable", err, fault.KindOf(err))
 	}
 }

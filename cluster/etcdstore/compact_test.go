@@ -17,8 +17,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 )
 
-// writesMuch lets a store lead, and write a history that counts as long.
-func writesMuch(t *testing.T, cfg etcdstore.Config) (m member, first, last int64) {
+// writeLongHistory makes a store the leader, and commits enough revisions that its history counts as long.
+func writeLongHistory(t *testing.T, cfg etcdstore.Config) (m runningStore, first, last int64) {
 	t.Helper()
 	cfg.History = 2
 	m = open(t, cfg)
@@ -39,16 +39,18 @@ func isCompacted(t *testing.T, etcd *clientv3.Client, revision int64) bool {
 	return errors.Is(err, rpctypes.ErrCompacted)
 }
 
-// withUser switches etcd's authentication on, with the user of docs/deploying.md.
+// withUser enables etcd's authentication with the user that docs/deploying.md describes, and adds its
+// credentials to cfg.
 func withUser(t *testing.T, addr string, cfg etcdstore.Config) etcdstore.Config {
 	t.Helper()
-	c, ctx := raw(t, addr), t.Context()
+	c, ctx := rawClient(t, addr), t.Context()
 	must := func(_ any, err error) {
 		t.Helper()
 		if err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	for _, name := range []string{"root", "iapmesh"} {
 		must(c.RoleAdd(ctx, name))
 		must(c.UserAdd(ctx, name, "password"))
@@ -63,50 +65,53 @@ func withUser(t *testing.T, addr string, cfg etcdstore.Config) etcdstore.Config 
 func TestLeaderCompactsDedicatedEtcd(t *testing.T) {
 	t.Parallel()
 	addr := startEtcd(t)
-	etcd := raw(t, addr)
-	m, _, last := writesMuch(t, config(addr, "/m/", "control-1"))
-	waittest.Eventually(t, "old values are deleted", func() bool { return isCompacted(t, etcd, last-4) })
+	etcd := rawClient(t, addr)
+
+	m, _, last := writeLongHistory(t, config(addr, "/m/", "control-1"))
+	waittest.Eventually(t, "old revisions are compacted", func() bool { return isCompacted(t, etcd, last-4) })
 	if isCompacted(t, etcd, last-1) || m.Uncompacted() != nil {
-		t.Errorf("want the last revisions, and no warning: %v", m.Uncompacted())
+		t.Errorf("want the latest revisions kept and no warning; Uncompacted() = %v", m.Uncompacted())
 	}
 	txntest.Wait(t, m, txntest.Commit(t, m, txntest.Put("k", "after")))
 }
 
 func TestSharedEtcdIsReportedButNotCompacted(t *testing.T) {
 	t.Parallel()
-	for _, key := range []string{"/a", "/registry/pods"} { // before and after the prefix
+	for _, key := range []string{"/a", "/registry/pods"} { // keys that sort before and after the mesh's prefix
 		t.Run(key, func(t *testing.T) {
 			t.Parallel()
 			addr := startEtcd(t)
-			etcd := raw(t, addr)
+			etcd := rawClient(t, addr)
 			if _, err := etcd.Put(t.Context(), key, "x"); err != nil {
 				t.Fatal(err)
 			}
-			m, first, last := writesMuch(t, config(addr, "/m/", "control-1"))
-			waittest.Eventually(t, "a warning", func() bool { return m.Uncompacted() != nil })
+
+			m, first, last := writeLongHistory(t, config(addr, "/m/", "control-1"))
+			waittest.Eventually(t, "Uncompacted reports a warning", func() bool { return m.Uncompacted() != nil })
 			if isCompacted(t, etcd, first) {
-				t.Error("the history of another client was deleted")
+				t.Error("the leader compacted an etcd that another client uses, want the history kept")
 			}
+
 			if _, err := etcd.Compact(t.Context(), last); err != nil {
 				t.Fatal(err)
 			}
-			waittest.Eventually(t, "the warning ends", func() bool { return m.Uncompacted() == nil })
+			waittest.Eventually(t, "the warning is cleared", func() bool { return m.Uncompacted() == nil })
 		})
 	}
 }
 
-func TestAUserWhoCannotCompactReportsALongHistory(t *testing.T) {
+func TestLongHistoryIsReportedIfUserCannotCompact(t *testing.T) {
 	t.Parallel()
 	addr := startEtcd(t)
-	m, _, _ := writesMuch(t, withUser(t, addr, config(addr, "/m/", "control-1")))
-	waittest.Eventually(t, "a warning", func() bool { return m.Uncompacted() != nil })
+	m, _, _ := writeLongHistory(t, withUser(t, addr, config(addr, "/m/", "control-1")))
+	waittest.Eventually(t, "Uncompacted reports a warning", func() bool { return m.Uncompacted() != nil })
 }
 
 // The interceptor answers as etcd 3.5.28 and 3.6.0 do: https://github.com/etcd-io/etcd/issues/21663.
 func TestMemberHealthWhenStatusRequiresRoot(t *testing.T) {
 	t.Parallel()
 	addr := startEtcd(t)
-	cut := newWay(t, "").addr
+	cut := newTCPProxy(t, "").addr
 	cfg := config(addr, "/m/", "control-1")
 	cfg.Client.Endpoints = append(cfg.Client.Endpoints, cut)
 	cfg.Client.DialOptions = append(cfg.Client.DialOptions, grpc.WithChainUnaryInterceptor(func(
@@ -118,12 +123,14 @@ func TestMemberHealthWhenStatusRequiresRoot(t *testing.T) {
 		}
 		return invoke(ctx, method, req, reply, cc, opts...)
 	}))
+
 	m := open(t, cfg)
 	waittest.Eventually(t, "only the member that is cut off has a problem", func() bool {
 		problems := m.Problems(t.Context())
 		return len(problems) == 1 && problems[cut] != nil
 	})
-	_, err := pb.NewMaintenanceClient(raw(t, addr).ActiveConnection()).Alarm(t.Context(),
+
+	_, err := pb.NewMaintenanceClient(rawClient(t, addr).ActiveConnection()).Alarm(t.Context(),
 		&pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, Alarm: pb.AlarmType_NOSPACE, MemberID: 1})
 	if err != nil {
 		t.Fatal(err)

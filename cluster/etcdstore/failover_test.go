@@ -30,15 +30,17 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 )
 
-// mishap is what happens to one attempt of a write. deliver passes the attempt on to etcd.
-type mishap func(ctx context.Context, deliver func(context.Context) error) error
+// writeFault is a fault that is injected into one attempt of a write. It can call deliver to pass the
+// attempt on to etcd.
+type writeFault func(ctx context.Context, deliver func(context.Context) error) error
 
-// openWithMishaps opens a store with two endpoints. Each attempt of a write suffers the next queued mishap.
-func openWithMishaps(t *testing.T, etcd string) (member, chan mishap) {
+// openWithFaults opens a store with two endpoints. Each write attempt is subject to the next fault in the
+// returned queue.
+func openWithFaults(t *testing.T, etcd string) (runningStore, chan writeFault) {
 	t.Helper()
-	mishaps := make(chan mishap, 4)
+	faults := make(chan writeFault, 4)
 	cfg := config(etcd, "/m/", "control-1")
-	cfg.Client.Endpoints = append(cfg.Client.Endpoints, newWay(t, etcd).addr)
+	cfg.Client.Endpoints = append(cfg.Client.Endpoints, newTCPProxy(t, etcd).addr)
 	cfg.Client.DialOptions = append(cfg.Client.DialOptions, grpc.WithChainUnaryInterceptor(func(
 		ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker,
 		opts ...grpc.CallOption,
@@ -49,13 +51,13 @@ func openWithMishaps(t *testing.T, etcd string) (member, chan mishap) {
 		}
 
 		select {
-		case happen := <-mishaps:
+		case happen := <-faults:
 			return happen(ctx, deliver)
 		default:
 			return deliver(ctx)
 		}
 	}))
-	return open(t, cfg), mishaps
+	return open(t, cfg), faults
 }
 
 // noQuorum behaves like the interceptor in etcd's api/v3rpc (3.4 to 3.7) on a member without a leader.
@@ -76,7 +78,7 @@ func lostResponse(ctx context.Context, deliver func(context.Context) error) erro
 
 func TestCommitFailsOverAndIsAppliedOnce(t *testing.T) {
 	t.Parallel()
-	for name, queued := range map[string][]mishap{
+	for name, queued := range map[string][]writeFault{
 		"member without quorum": {noQuorum, noQuorum},
 		"lost response":         {lostResponse},
 		"both":                  {lostResponse, noQuorum},
@@ -84,16 +86,17 @@ func TestCommitFailsOverAndIsAppliedOnce(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			etcd := startEtcd(t)
-			node, mishaps := openWithMishaps(t, etcd)
+			node, faults := openWithFaults(t, etcd)
 			for _, m := range queued {
-				mishaps <- m
+				faults <- m
 			}
 
 			at := txntest.Commit(t, node, txntest.Put("k", "v"))
 
-			stored := must.Get(raw(t, etcd).Get(t.Context(), "/m/data/k")).Kvs[0]
+			stored := must.Get(rawClient(t, etcd).Get(t.Context(), "/m/data/k")).Kvs[0]
 			if stored.Version != 1 || uint64(stored.ModRevision) != at.Index {
-				t.Errorf("written %d times, last at %d; want once, at %v", stored.Version, stored.ModRevision, at)
+				t.Errorf("the key was written %d times, last at revision %d; want once, at %v",
+					stored.Version, stored.ModRevision, at)
 			}
 		})
 	}
@@ -102,9 +105,9 @@ func TestCommitFailsOverAndIsAppliedOnce(t *testing.T) {
 func TestResentCommitKeepsLaterWriteAndReportsItsOwnRevision(t *testing.T) {
 	t.Parallel()
 	etcd := startEtcd(t)
-	node, mishaps := openWithMishaps(t, etcd)
-	client := raw(t, etcd)
-	mishaps <- func(ctx context.Context, deliver func(context.Context) error) error {
+	node, faults := openWithFaults(t, etcd)
+	client := rawClient(t, etcd)
+	faults <- func(ctx context.Context, deliver func(context.Context) error) error {
 		err := lostResponse(ctx, deliver)
 		must.Get(client.Put(t.Context(), "/m/data/k", "later"))
 		return err
@@ -116,17 +119,18 @@ func TestResentCommitKeepsLaterWriteAndReportsItsOwnRevision(t *testing.T) {
 
 	stored := must.Get(client.Get(t.Context(), "/m/data/k")).Kvs[0]
 	if string(stored.Value) != "later" || uint64(stored.CreateRevision) != at.Index {
-		t.Errorf("k = %q, created at %d; the commit reports %v", stored.Value, stored.CreateRevision, at)
+		t.Errorf("k = %q, created at revision %d; want \"later\", created at the revision that Commit reported (%v)",
+			stored.Value, stored.CreateRevision, at)
 	}
 }
 
-// A Conflict would promise that nothing was written.
+// The error must not be Conflict, which would promise that nothing was written.
 func TestCommitWhoseIDWasOverwrittenIsInDoubt(t *testing.T) {
 	t.Parallel()
 	etcd := startEtcd(t)
-	node, mishaps := openWithMishaps(t, etcd)
-	client := raw(t, etcd)
-	mishaps <- func(ctx context.Context, deliver func(context.Context) error) error {
+	node, faults := openWithFaults(t, etcd)
+	client := rawClient(t, etcd)
+	faults <- func(ctx context.Context, deliver func(context.Context) error) error {
 		err := lostResponse(ctx, deliver)
 		slot := must.Get(client.Get(t.Context(), "/m/commit/", clientv3.WithPrefix())).Kvs[0]
 		must.Get(client.Put(t.Context(), string(slot.Key), "another commit"))
@@ -134,18 +138,18 @@ func TestCommitWhoseIDWasOverwrittenIsInDoubt(t *testing.T) {
 	}
 
 	if _, err := node.Commit(t.Context(), txntest.Put("k", "v")); !errors.Is(err, store.ErrInDoubt) {
-		t.Errorf("got %v, want a commit in doubt", err)
+		t.Errorf("Commit: got error %v, want ErrInDoubt", err)
 	}
 	if stored := must.Get(client.Get(t.Context(), "/m/data/k")).Kvs[0]; stored.Version != 1 {
-		t.Errorf("written %d times", stored.Version)
+		t.Errorf("the key was written %d times, want once", stored.Version)
 	}
 }
 
 func TestRecordsAreNotResentAfterALostResponse(t *testing.T) {
 	t.Parallel()
-	node, mishaps := openWithMishaps(t, startEtcd(t))
-	mishaps <- noQuorum
-	mishaps <- func(ctx context.Context, deliver func(context.Context) error) error {
+	node, faults := openWithFaults(t, startEtcd(t))
+	faults <- noQuorum
+	faults <- func(ctx context.Context, deliver func(context.Context) error) error {
 		return cmp.Or(deliver(ctx), rpctypes.ErrGRPCTimeout)
 	}
 
@@ -153,16 +157,16 @@ func TestRecordsAreNotResentAfterALostResponse(t *testing.T) {
 	txn.Term = 1
 	err := node.WriteRecords(t.Context(), txn)
 	if !errors.Is(err, store.ErrInDoubt) || !strings.Contains(err.Error(), "request timed out") {
-		t.Errorf("got %v, want a write in doubt, with etcd's error", err)
+		t.Errorf("WriteRecords: got error %v, want ErrInDoubt with etcd's timeout error", err)
 	}
 }
 
-func TestCommitThatNoMemberAcceptsNamesTheCauseAndIsNotInDoubt(t *testing.T) {
+func TestCommitRefusedByAllMembersIsNotInDoubt(t *testing.T) {
 	t.Parallel()
-	node, mishaps := openWithMishaps(t, startEtcd(t))
+	node, faults := openWithFaults(t, startEtcd(t))
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
-	mishaps <- func(ctx context.Context, deliver func(context.Context) error) error {
+	faults <- func(ctx context.Context, deliver func(context.Context) error) error {
 		cancel()
 		return noQuorum(ctx, deliver)
 	}
@@ -170,11 +174,11 @@ func TestCommitThatNoMemberAcceptsNamesTheCauseAndIsNotInDoubt(t *testing.T) {
 	_, err := node.Commit(ctx, txntest.Put("k", "v"))
 	if !fault.Is(err, fault.Unavailable) || errors.Is(err, store.ErrInDoubt) ||
 		!strings.Contains(err.Error(), "etcdserver: no leader") {
-		t.Errorf("got %v", err)
+		t.Errorf("Commit: got error %v, want Unavailable with \"etcdserver: no leader\", and not in doubt", err)
 	}
 }
 
-func TestHealthNamesACertificateError(t *testing.T) {
+func TestHealthyReportsCertificateError(t *testing.T) {
 	t.Parallel()
 	server := httptest.NewUnstartedServer(http.NotFoundHandler())
 	server.EnableHTTP2 = true
@@ -186,22 +190,22 @@ func TestHealthNamesACertificateError(t *testing.T) {
 	cfg.Client.TLS = &tls.Config{MinVersion: tls.VersionTLS12}
 	s := run(t, cfg)
 
-	waittest.Eventually(t, "the error of TLS", func() bool {
+	waittest.Eventually(t, "Healthy reports the certificate error", func() bool {
 		err := s.Healthy()
 		return err != nil && strings.Contains(err.Error(), "x509: certificate")
 	})
 }
 
-func TestHealthNamesAFullEtcdThatPreventsAnElection(t *testing.T) {
+func TestHealthyReportsFullEtcdThatPreventsElection(t *testing.T) {
 	t.Parallel()
 	etcd := startEtcd(t)
 	node := open(t, config(etcd, "/m/", "control-1"))
-	alarms := pb.NewMaintenanceClient(raw(t, etcd).ActiveConnection())
+	alarms := pb.NewMaintenanceClient(rawClient(t, etcd).ActiveConnection())
 	alarm := &pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, Alarm: pb.AlarmType_NOSPACE, MemberID: 1}
 	must.Get(alarms.Alarm(t.Context(), alarm))
 
 	terms := lead(t, node)
-	waittest.Eventually(t, "the alarm", func() bool {
+	waittest.Eventually(t, "Healthy reports the NOSPACE alarm", func() bool {
 		err := node.Healthy()
 		return err != nil && strings.Contains(err.Error(), "etcd is full (NOSPACE)")
 	})
@@ -212,7 +216,7 @@ func TestHealthNamesAFullEtcdThatPreventsAnElection(t *testing.T) {
 	waittest.Eventually(t, "health", func() bool { return node.Healthy() == nil })
 }
 
-// mutedStream is a stream to a frozen member.
+// mutedStream is a stream that never receives anything, as if the etcd member were frozen.
 type mutedStream struct{ grpc.ClientStream }
 
 func (s mutedStream) RecvMsg(any) error {
@@ -220,7 +224,8 @@ func (s mutedStream) RecvMsg(any) error {
 	return status.FromContextError(s.Context().Err()).Err()
 }
 
-// muteFirstStream makes the first stream of a method receive nothing, and counts all of them.
+// muteFirstStream makes the first stream of a method receive nothing. It returns a counter of that method's
+// streams.
 func muteFirstStream(cfg *etcdstore.Config, muted string) *atomic.Int32 {
 	var streams atomic.Int32
 	cfg.Client.Endpoints = append(cfg.Client.Endpoints, cfg.Client.Endpoints[0])
@@ -237,7 +242,7 @@ func muteFirstStream(cfg *etcdstore.Config, muted string) *atomic.Int32 {
 	return &streams
 }
 
-func TestWatchLeavesAFrozenMember(t *testing.T) {
+func TestWatchFailsOverFromFrozenMember(t *testing.T) {
 	t.Parallel()
 	cfg := config(startEtcd(t), "/m/", "control-1")
 	muteFirstStream(&cfg, "/etcdserverpb.Watch/Watch")
@@ -246,7 +251,7 @@ func TestWatchLeavesAFrozenMember(t *testing.T) {
 	txntest.Wait(t, node, txntest.Commit(t, node, txntest.Put("k", "v")))
 }
 
-func TestLeaseIsRenewedPastAFrozenMember(t *testing.T) {
+func TestLeaseRenewalFailsOverFromFrozenMember(t *testing.T) {
 	t.Parallel()
 	cfg := config(startEtcd(t), "/m/", "control-1")
 	cfg.LeaseTTL = 18 * time.Second
@@ -254,8 +259,8 @@ func TestLeaseIsRenewedPastAFrozenMember(t *testing.T) {
 
 	term := <-lead(t, open(t, cfg))
 
-	waittest.Eventually(t, "a second renewal", func() bool { return renewals.Load() > 1 })
+	waittest.Eventually(t, "a second lease renewal stream is open", func() bool { return renewals.Load() > 1 })
 	if term.ctx.Err() != nil {
-		t.Errorf("the term has ended: %v", context.Cause(term.ctx))
+		t.Errorf("the leader's term ended with %v, want it to continue", context.Cause(term.ctx))
 	}
 }

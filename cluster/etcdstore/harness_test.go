@@ -22,19 +22,19 @@ import (
 )
 
 const (
-	patience = 2 * time.Minute // bounds every wait; a test that works never reaches it
-	history  = 32              // small, so that the suite outruns it quickly
+	patience = 2 * time.Minute // timeout for every wait; a passing test never reaches it
+	history  = 32              // small, so that the tests quickly exceed the retained history
 )
 
-// startEtcd runs a real etcd of one member and returns its address.
+// startEtcd runs a real single-member etcd and returns its address.
 func startEtcd(t testing.TB) string {
 	t.Helper()
 	addr, _ := startEtcdIn(t, t.TempDir())
 	return addr
 }
 
-// startEtcdIn runs it on a data directory, which may have been used before. The test's end stops it, if
-// nobody did.
+// startEtcdIn runs etcd in a data directory, which may already contain data. It is stopped at the end of
+// the test unless stop is called earlier.
 func startEtcdIn(t testing.TB, dir string) (addr string, stop func()) {
 	t.Helper()
 	loopback := url.URL{Scheme: "http", Host: "127.0.0.1:0"}
@@ -43,62 +43,66 @@ func startEtcdIn(t testing.TB, dir string) (addr string, stop func()) {
 	cfg.ListenClientUrls, cfg.AdvertiseClientUrls = []url.URL{loopback}, []url.URL{loopback}
 	cfg.ListenPeerUrls, cfg.AdvertisePeerUrls = []url.URL{loopback}, []url.URL{loopback}
 	cfg.InitialCluster = cfg.InitialClusterFromName(cfg.Name)
-	cfg.InitialClusterToken = cfg.Dir // each is a cluster of its own
+	cfg.InitialClusterToken = cfg.Dir // gives each etcd its own cluster identity
 	cfg.ZapLoggerBuilder = embed.NewZapLoggerBuilder(zap.NewNop())
-	cfg.UnsafeNoFsync = true // these tests cut no power
+	cfg.UnsafeNoFsync = true // these tests do not simulate power failures
+
 	server, err := embed.StartEtcd(cfg)
 	if err != nil {
 		t.Fatalf("start etcd: %v", err)
 	}
 	stop = sync.OnceFunc(server.Close)
 	t.Cleanup(stop)
+
 	select {
 	case <-server.Server.ReadyNotify():
 	case err := <-server.Err():
-		t.Fatalf("etcd: %v", err)
+		t.Fatalf("etcd failed before it was ready: %v", err)
 	case <-time.After(patience):
-		t.Fatal("etcd is not ready")
+		t.Fatal("timed out waiting until etcd is ready")
 	}
 	return server.Clients[0].Addr().String(), stop
 }
 
-// member is one store and its Run.
-type member struct {
+// runningStore is a store whose Run method is running.
+type runningStore struct {
 	*etcdstore.Store
 	stop func()
 }
 
-// open opens and runs a store, and waits until it knows the state; the test's end stops it.
-func open(t testing.TB, cfg etcdstore.Config) member {
+// open opens and runs a store, and waits until it has loaded the state. The store stops at the end of the
+// test.
+func open(t testing.TB, cfg etcdstore.Config) runningStore {
 	t.Helper()
 	m := run(t, cfg)
 	txntest.Wait(t, m, store.Revision{Epoch: 1})
 	return m
 }
 
-// run is open without the wait.
-func run(t testing.TB, cfg etcdstore.Config) member {
+// run is like open, but does not wait for the state.
+func run(t testing.TB, cfg etcdstore.Config) runningStore {
 	t.Helper()
 	cfg.History = cmp.Or(cfg.History, history)
 	s, err := etcdstore.Open(cfg)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan error, 1)
 	go func() { done <- s.Run(ctx) }()
 	stop := sync.OnceFunc(func() {
 		cancel()
 		if err := <-done; err != nil {
-			t.Errorf("run: %v", err)
+			t.Errorf("Run returned an unexpected error: %v", err)
 		}
 	})
 	t.Cleanup(stop)
-	return member{s, stop}
+	return runningStore{s, stop}
 }
 
-// config is a store's that loses neither its connection nor its lease when the machine stands still for a
-// while.
+// config returns a store configuration with timeouts so long that the store keeps its connection and its
+// lease if the machine pauses for a while.
 func config(addr, prefix, node string) etcdstore.Config {
 	return etcdstore.Config{
 		Client: clientv3.Config{
@@ -114,23 +118,24 @@ func config(addr, prefix, node string) etcdstore.Config {
 	}
 }
 
-// way is a TCP way to an etcd that can be cut, and lead elsewhere after.
-type way struct {
+// tcpProxy is a TCP proxy to an etcd. A test can cut it, and then point it at another address.
+type tcpProxy struct {
 	addr string
 
 	mu     sync.Mutex
-	target string // empty: cut
+	target string // empty while the proxy is cut
 	conns  map[net.Conn]struct{}
 }
 
-func newWay(t testing.TB, target string) *way {
+func newTCPProxy(t testing.TB, target string) *tcpProxy {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { l.Close() })
-	w := &way{addr: l.Addr().String(), target: target, conns: map[net.Conn]struct{}{}}
+
+	w := &tcpProxy{addr: l.Addr().String(), target: target, conns: map[net.Conn]struct{}{}}
 	t.Cleanup(w.Cut)
 	go func() {
 		for {
@@ -138,13 +143,13 @@ func newWay(t testing.TB, target string) *way {
 			if err != nil {
 				return
 			}
-			go w.carry(c)
+			go w.forward(c)
 		}
 	}()
 	return w
 }
 
-func (w *way) carry(c net.Conn) {
+func (w *tcpProxy) forward(c net.Conn) {
 	defer c.Close()
 	w.mu.Lock()
 	target := w.target
@@ -152,11 +157,13 @@ func (w *way) carry(c net.Conn) {
 	if target == "" {
 		return
 	}
+
 	far, err := net.Dial("tcp", target)
 	if err != nil {
 		return
 	}
 	defer far.Close()
+
 	w.mu.Lock()
 	cut := w.target != target
 	w.conns[c], w.conns[far] = struct{}{}, struct{}{}
@@ -164,6 +171,7 @@ func (w *way) carry(c net.Conn) {
 	if cut {
 		return
 	}
+
 	go func() {
 		io.Copy(far, c)
 		far.Close()
@@ -171,9 +179,9 @@ func (w *way) carry(c net.Conn) {
 	io.Copy(c, far)
 }
 
-func (w *way) Cut() { w.Heal("") }
+func (w *tcpProxy) Cut() { w.Heal("") }
 
-func (w *way) Heal(target string) {
+func (w *tcpProxy) Heal(target string) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.target = target

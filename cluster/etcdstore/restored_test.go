@@ -16,14 +16,14 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 )
 
-// ledTerm is a term that a node has won.
+// ledTerm is a leadership term that a node has won.
 type ledTerm struct {
 	number store.Term
 	ctx    context.Context
 }
 
 // lead makes a node seek leadership until the test ends.
-func lead(t *testing.T, m member) <-chan ledTerm {
+func lead(t *testing.T, m runningStore) <-chan ledTerm {
 	terms := make(chan ledTerm, 16)
 	go m.RunAsLeader(t.Context(), func(ctx context.Context, term store.Term) error {
 		terms <- ledTerm{term, ctx}
@@ -43,23 +43,23 @@ func TestRestoreEndsTheTermBeforeTheStateIsVisible(t *testing.T) {
 	r.save(t)
 	commitAll(t, r, txntest.Put("revocation", "lost"))
 
-	r.heal(r.putBack(t))
+	r.heal(r.restore(t))
 	txntest.Wait(t, r.nodes[0], store.Revision{Epoch: 2})
 
 	if old.ctx.Err() == nil {
-		t.Error("the term continues in the restored history")
+		t.Error("the old term is still active after the restore, want it ended")
 	}
 	txn := txntest.Put("k", "decided on the lost history")
 	txn.Term = old.number
 	if _, err := r.nodes[0].Commit(t.Context(), txn); !fault.Is(err, fault.Conflict) {
-		t.Errorf("a commit in the old term: %v", err)
+		t.Errorf("commit in the old term: got error %v, want Conflict", err)
 	}
 
 	txn.Term = (<-terms).number
 	txntest.Commit(t, r.nodes[0], txn)
 }
 
-// The leader may be of a release that does not end its own term.
+// The leader may run a release that does not end its own term after a restore.
 func TestFollowerEndsTheTermOfARestoredHistory(t *testing.T) {
 	t.Parallel()
 	r := startRestorable(t)
@@ -68,12 +68,12 @@ func TestFollowerEndsTheTermOfARestoredHistory(t *testing.T) {
 	r.save(t)
 	commitAll(t, r, txntest.Put("revocation", "lost"))
 
-	etcd := r.putBack(t)
-	r.ways[1].Heal(etcd)
+	etcd := r.restore(t)
+	r.proxies[1].Heal(etcd)
 	txntest.Wait(t, r.nodes[1], store.Revision{Epoch: 2})
 
-	if found := must.Get(raw(t, etcd).Get(t.Context(), "/m/leader")); found.Count != 0 {
-		t.Errorf("the leader is still %s", found.Kvs[0].Value)
+	if found := must.Get(rawClient(t, etcd).Get(t.Context(), "/m/leader")); found.Count != 0 {
+		t.Errorf("the leader key still names %s, want it deleted", found.Kvs[0].Value)
 	}
 }
 
@@ -97,11 +97,11 @@ func TestTermIsNotReusedAfterARestore(t *testing.T) {
 	}
 	old := leadOnce()
 
-	r.heal(r.putBack(t))
+	r.heal(r.restore(t))
 	txntest.Wait(t, r.nodes[0], store.Revision{Epoch: 2})
 
 	if next := leadOnce(); next == old {
-		t.Errorf("term %d has two histories", old)
+		t.Errorf("term %d was used again after the restore, want a different term", old)
 	}
 }
 
@@ -117,20 +117,21 @@ func TestDeletedStateIsKeptUntilEtcdIsRestored(t *testing.T) {
 			terms := lead(t, node)
 			old := <-terms
 
-			must.Get(raw(t, r.ways[0].addr).Delete(t.Context(), deleted, clientv3.WithPrefix()))
-			waittest.Eventually(t, "the term ends", func() bool { return old.ctx.Err() != nil })
+			must.Get(rawClient(t, r.proxies[0].addr).Delete(t.Context(), deleted, clientv3.WithPrefix()))
+			waittest.Eventually(t, "the leader's term has ended", func() bool { return old.ctx.Err() != nil })
 
 			if err := node.Healthy(); !strings.Contains(fmt.Sprint(err), "restore etcd from a backup") {
-				t.Errorf("health: %v", err)
+				t.Errorf("Healthy after the deletion: got error %v, want advice to restore etcd from a backup", err)
 			}
 			if _, err := node.Commit(t.Context(), txntest.Put("k", "v")); !fault.Is(err, fault.Unavailable) {
-				t.Errorf("commit: %v", err)
+				t.Errorf("Commit after the deletion: got error %v, want Unavailable", err)
 			}
 			if value(t, node, "ca") != "kept" || node.Revision() != have {
-				t.Errorf("the node has moved from %v to %v", have, node.Revision())
+				t.Errorf("want the node to keep its state at revision %v, got revision %v or a changed value",
+					have, node.Revision())
 			}
 
-			r.heal(r.putBack(t))
+			r.heal(r.restore(t))
 			<-terms
 			commitAll(t, r, txntest.Put("k", "v"))
 		})
@@ -140,32 +141,32 @@ func TestDeletedStateIsKeptUntilEtcdIsRestored(t *testing.T) {
 func TestNodeThatStartedWithoutDataReadsTheRestoredState(t *testing.T) {
 	t.Parallel()
 	r := startRestorable(t)
-	cfg := config(r.ways[0].addr, "/m/", "control-3")
+	cfg := config(r.proxies[0].addr, "/m/", "control-3")
 	cfg.Bootstrap, cfg.SeenFile = false, filepath.Join(t.TempDir(), "seen.json")
 	commitAll(t, r, txntest.Put("ca", "kept"))
 	open(t, cfg).stop()
 	r.save(t)
 
-	must.Get(raw(t, r.ways[0].addr).Delete(t.Context(), "/m/data/", clientv3.WithPrefix()))
+	must.Get(rawClient(t, r.proxies[0].addr).Delete(t.Context(), "/m/data/", clientv3.WithPrefix()))
 	node := open(t, cfg)
-	r.heal(r.putBack(t))
+	r.heal(r.restore(t))
 
-	waittest.Eventually(t, "the restored state", func() bool {
+	waittest.Eventually(t, "the node has read the restored state", func() bool {
 		_, err := node.Get(t.Context(), "ca")
 		return err == nil
 	})
 }
 
-func TestOneKeyCanBeDeletedByHand(t *testing.T) {
+func TestManualDeletionOfSingleKeyIsApplied(t *testing.T) {
 	t.Parallel()
 	etcd := startEtcd(t)
 	node := open(t, config(etcd, "/m/", "control-1"))
 	txntest.Commit(t, node, txntest.Put("damaged", "x", "ca", "kept"))
 
-	deleted := must.Get(raw(t, etcd).Delete(t.Context(), "/m/data/damaged"))
+	deleted := must.Get(rawClient(t, etcd).Delete(t.Context(), "/m/data/damaged"))
 	txntest.Wait(t, node, store.Revision{Epoch: 1, Index: uint64(deleted.Header.Revision)})
 
 	if _, err := node.Get(t.Context(), "damaged"); !fault.Is(err, fault.NotFound) {
-		t.Errorf("the deleted key: %v", err)
+		t.Errorf("Get of the deleted key: got error %v, want NotFound", err)
 	}
 }

@@ -12,41 +12,42 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 )
 
-// restorable is an etcd whose machine can be put back, and the ways of two control nodes to it.
-type restorable struct {
+// restorableEtcd is an etcd that can be restored from a copy of its disk, with two control nodes that reach
+// it through proxies.
+type restorableEtcd struct {
 	dir, copied string
 	stop        func()
-	ways        []*way
-	nodes       []member
+	proxies     []*tcpProxy
+	nodes       []runningStore
 }
 
-func startRestorable(t *testing.T) *restorable {
+func startRestorable(t *testing.T) *restorableEtcd {
 	t.Helper()
-	r := &restorable{dir: filepath.Join(t.TempDir(), "etcd"), copied: filepath.Join(t.TempDir(), "copy")}
+	r := &restorableEtcd{dir: filepath.Join(t.TempDir(), "etcd"), copied: filepath.Join(t.TempDir(), "copy")}
 	addr := r.start(t)
 	for _, node := range []string{"control-1", "control-2"} {
-		w := newWay(t, addr)
-		r.ways = append(r.ways, w)
+		w := newTCPProxy(t, addr)
+		r.proxies = append(r.proxies, w)
 		r.nodes = append(r.nodes, open(t, config(w.addr, "/m/", node)))
 	}
 	return r
 }
 
-func (r *restorable) start(t *testing.T) (addr string) {
+func (r *restorableEtcd) start(t *testing.T) (addr string) {
 	t.Helper()
 	addr, r.stop = startEtcdIn(t, r.dir)
-	t.Cleanup(func() { r.heal("") }) // an etcd that ends waits for its clients
+	t.Cleanup(func() { r.heal("") }) // disconnect first, because a stopping etcd waits for its clients
 	return addr
 }
 
-func (r *restorable) heal(addr string) {
-	for _, w := range r.ways {
+func (r *restorableEtcd) heal(addr string) {
+	for _, w := range r.proxies {
 		w.Heal(addr)
 	}
 }
 
-// save keeps a copy of the machine's disk.
-func (r *restorable) save(t *testing.T) {
+// save makes a backup copy of etcd's data directory.
+func (r *restorableEtcd) save(t *testing.T) {
 	t.Helper()
 	r.heal("")
 	r.stop()
@@ -56,8 +57,8 @@ func (r *restorable) save(t *testing.T) {
 	r.heal(r.start(t))
 }
 
-// putBack starts the etcd from that copy; no node reaches it yet.
-func (r *restorable) putBack(t *testing.T) (addr string) {
+// restore restarts etcd from the backup copy. The nodes cannot reach it until heal is called.
+func (r *restorableEtcd) restore(t *testing.T) (addr string) {
 	t.Helper()
 	r.heal("")
 	r.stop()
@@ -65,7 +66,7 @@ func (r *restorable) putBack(t *testing.T) (addr string) {
 	return r.start(t)
 }
 
-func commitAll(t *testing.T, r *restorable, txns ...store.Txn) (at store.Revision) {
+func commitAll(t *testing.T, r *restorableEtcd, txns ...store.Txn) (at store.Revision) {
 	t.Helper()
 	for _, txn := range txns {
 		at = txntest.Commit(t, r.nodes[0], txn)
@@ -76,7 +77,8 @@ func commitAll(t *testing.T, r *restorable, txns ...store.Txn) (at store.Revisio
 	return at
 }
 
-// The mesh goes on by itself with what etcd has, under a later epoch: no node keeps a commit that is gone.
+// After a rollback, the mesh automatically continues from etcd's state in a later epoch. No node keeps a
+// commit that was lost.
 func TestEtcdRollbackIsDetected(t *testing.T) {
 	t.Parallel()
 	for name, overtake := range map[string]int{"behind": 0, "as far": 4, "ahead": 9} {
@@ -86,129 +88,143 @@ func TestEtcdRollbackIsDetected(t *testing.T) {
 			commitAll(t, r, txntest.Put("k", "kept"))
 			r.save(t)
 			lost := commitAll(t, r, txntest.Put("k", "lost"), txntest.Put("lost", "1"), txntest.Put("lost", "2"), txntest.Put("lost", "3"))
-			addr := r.putBack(t)
+
+			addr := r.restore(t)
 			if overtake > 0 {
-				other := open(t, config(addr, "/m/", "control-3")) // it was away, and knows no better
+				other := open(t, config(addr, "/m/", "control-3")) // this node was down, so it does not notice the rollback
 				for range overtake {
 					txntest.Commit(t, other, txntest.Put("new", "history"))
 				}
 			}
+
 			r.heal(addr)
 			for _, n := range r.nodes {
 				txntest.Wait(t, n, store.Revision{Epoch: 2})
 				if got := value(t, n, "k"); got != "kept" {
-					t.Errorf("k = %q", got)
+					t.Errorf("k after the rollback = %q, want \"kept\"", got)
 				}
 				if _, err := n.Get(t.Context(), "lost"); !fault.Is(err, fault.NotFound) {
-					t.Errorf("a key that etcd does not have: %v", err)
+					t.Errorf("Get of a key that was lost in the rollback: got error %v, want NotFound", err)
 				}
 				for c, err := range n.Watch(t.Context(), lost) {
 					if err != nil || !c.Reset {
-						t.Errorf("a watch from the lost history: %+v, %v; want a reset", c, err)
+						t.Errorf("watch from a lost revision = %+v, %v; want a reset", c, err)
 					}
 					break
 				}
 			}
+
 			if at := commitAll(t, r, txntest.Put("k", "new")); at.Epoch != 2 {
-				t.Errorf("the next commit is %v: want one later epoch, not one from each node", at)
+				t.Errorf("revision of the next commit = %v, want epoch 2: the nodes must not each begin a new epoch", at)
 			}
 		})
 	}
 }
 
-// All control nodes are stopped while etcd is restored: nobody has the lost commits in memory.
+// All control nodes are stopped while etcd is restored, so no node has the lost commits in memory.
 func TestEtcdRollbackIsDetectedAfterRestart(t *testing.T) {
 	t.Parallel()
 	r := startRestorable(t)
-	cfg := config(r.ways[0].addr, "/m/", "control-3")
+	cfg := config(r.proxies[0].addr, "/m/", "control-3")
 	cfg.SeenFile = filepath.Join(t.TempDir(), "seen.json")
 	node := open(t, cfg)
+
 	kept := commitAll(t, r, txntest.Put("k", "kept"))
 	r.save(t)
 	lost := commitAll(t, r, txntest.Put("k", "lost"), txntest.Put("k", "lost too"))
 	txntest.Wait(t, node, lost)
+
 	for _, n := range append(r.nodes, node) {
 		n.stop()
 	}
-	r.heal(r.putBack(t))
+
+	r.heal(r.restore(t))
 	node = open(t, cfg)
 	txntest.Wait(t, node, store.Revision{Epoch: 2})
 	if got := value(t, node, "k"); got != "kept" {
-		t.Errorf("k = %q", got)
+		t.Errorf("k after the rollback = %q, want \"kept\"", got)
 	}
 	if !node.Lacks(lost) || node.Lacks(kept) {
-		t.Errorf("lacks %v: %v, lacks %v: %v", lost, node.Lacks(lost), kept, node.Lacks(kept))
+		t.Errorf("Lacks(%v) = %v, want true; Lacks(%v) = %v, want false", lost, node.Lacks(lost), kept, node.Lacks(kept))
 	}
+
 	node.stop()
 	node = open(t, cfg)
 	if at := node.Revision(); at.Epoch != 2 {
-		t.Errorf("started again, it is at %v: want no other epoch", at)
+		t.Errorf("revision after another restart = %v, want it to stay in epoch 2", at)
 	}
 }
 
-// What a node had read and etcd has forgotten, the node still tells.
+// After a rollback, the node passes the state that it had read before to the Forgotten callback.
 func TestStateLostInRollbackIsReported(t *testing.T) {
 	t.Parallel()
 	r := startRestorable(t)
-	cfg := config(r.ways[0].addr, "/m/", "control-3")
+	cfg := config(r.proxies[0].addr, "/m/", "control-3")
 	forgotten := make(chan []store.Entry, 1)
 	cfg.Forgotten = func(lost []store.Entry) { forgotten <- lost }
 	node := open(t, cfg)
+
 	commitAll(t, r, txntest.Put("k", "kept"))
 	r.save(t)
 	txntest.Wait(t, node, commitAll(t, r, txntest.Put("revocation", "lost")))
-	r.heal(r.putBack(t))
+	r.heal(r.restore(t))
+
 	select {
 	case lost := <-forgotten:
 		if len(lost) != 2 || string(lost[1].Value) != "lost" {
-			t.Errorf("forgotten: %+v", lost)
+			t.Errorf("forgotten entries = %+v, want two, the second with the value \"lost\"", lost)
 		}
 	case <-time.After(patience):
-		t.Fatal("nothing was handed over")
+		t.Fatal("timed out waiting until Forgotten is called")
 	}
 }
 
-// What a node commits by what it has read goes into no history that lacks it.
-func TestCommitsFailAfterEtcdRollback(t *testing.T) {
+// A node must not commit a decision that is based on its old state into a history that lacks that state.
+func TestCommitAfterRollbackSucceedsOnlyInNewEpoch(t *testing.T) {
 	t.Parallel()
 	r := startRestorable(t)
 	commitAll(t, r, txntest.Put("k", "kept"))
 	r.save(t)
 	commitAll(t, r, txntest.Put("k", "lost"), txntest.Put("k", "lost too"))
-	r.heal(r.putBack(t))
+
+	r.heal(r.restore(t))
 	var at store.Revision
-	waittest.Eventually(t, "a commit", func() bool {
+	waittest.Eventually(t, "a commit succeeds", func() bool {
 		var err error
 		at, err = r.nodes[0].Commit(t.Context(), txntest.Put("j", "1"))
 		return err == nil
 	})
 	if at.Epoch != 2 {
-		t.Errorf("committed at %v, before the node had read what etcd has", at)
+		t.Errorf("commit revision = %v, want epoch 2: the node must reload the state before it commits", at)
 	}
 }
 
-// An etcd that lost everything is no state of the mesh: everybody would be let in again, or nobody.
+// An etcd that has lost all data must not be taken as the mesh's state. Otherwise the mesh would either
+// admit everyone again or admit nobody.
 func TestWipedEtcdIsNotTrusted(t *testing.T) {
 	t.Parallel()
 	r := startRestorable(t)
 	have := commitAll(t, r, txntest.Put("k", "kept"))
+
 	r.heal("")
 	r.stop()
 	r.dir = t.TempDir()
 	addr := r.start(t)
-	firstNode := open(t, config(addr, "/m/", "control-3")) // a node that starts anew creates an empty mesh there
+	firstNode := open(t, config(addr, "/m/", "control-3")) // a new node creates an empty mesh in the wiped etcd
+
 	r.heal(addr)
 	for _, n := range r.nodes {
-		waittest.Eventually(t, "a refusal", func() bool {
+		waittest.Eventually(t, "commits fail with Unavailable", func() bool {
 			_,
 				err := n.Commit(t.Context(), txntest.Put("j", "1"))
 			return fault.Is(err, fault.Unavailable)
 		})
 		if got := value(t, n, "k"); got != "kept" || n.Revision() != have {
-			t.Errorf("k = %q at %v", got, n.Revision())
+			t.Errorf("k = %q at revision %v, want \"kept\" at the revision from before the wipe", got, n.Revision())
 		}
 	}
+
 	if at := firstNode.Revision(); at.Epoch != 1 {
-		t.Errorf("the empty mesh is at %v", at)
+		t.Errorf("revision of the empty mesh = %v, want it to stay in epoch 1", at)
 	}
 }

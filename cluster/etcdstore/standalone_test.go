@@ -13,16 +13,17 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// A command that makes a mesh writes its first state in this way, and may be repeated.
+// The command that creates a mesh writes the initial state with RunAlone, and it may be run again.
 func TestStandaloneCommandUsesEtcd(t *testing.T) {
 	t.Parallel()
 	c := etcdstore.Config{Client: clientv3.Config{Endpoints: []string{"http://" + startEtcd(t)}}, NodeID: "n-1",
 		Logger: slog.New(slog.DiscardHandler)}
+
 	for _, want := range []int{0, 1} {
 		if err := etcdstore.RunAlone(t.Context(), c, func(ctx context.Context, s *etcdstore.Store) error {
 			have, _, err := s.List(ctx, "key/")
 			if err != nil || len(have) != want {
-				t.Errorf("%d entries, %v; want %d", len(have), err, want)
+				t.Errorf("List returned %d entries, error %v; want %d", len(have), err, want)
 			}
 			_, err = s.Commit(ctx, store.Txn{Puts: []store.Entry{{Key: "key/a", Value: []byte("1")}}})
 			return err
@@ -38,11 +39,12 @@ func TestStandaloneCommandHonorsContextIfEtcdIsUnresponsive(t *testing.T) {
 	defer cancel()
 	c := etcdstore.Config{Client: clientv3.Config{Endpoints: []string{"http://127.0.0.1:1"}}, NodeID: "n-1",
 		Logger: slog.New(slog.DiscardHandler)}
+
 	err := etcdstore.RunAlone(ctx, c, func(context.Context, *etcdstore.Store) error {
-		t.Error("the command went on without etcd")
+		t.Error("RunAlone called the function although etcd is unreachable, want no call")
 		return nil
 	})
 	if !fault.Is(err, fault.Unavailable) {
-		t.Errorf("error %v, want Unavailable", err)
+		t.Errorf("RunAlone: got error %v, want Unavailable", err)
 	}
 }

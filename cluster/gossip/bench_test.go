@@ -8,14 +8,16 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/gossip"
 )
 
-// BenchmarkBroadcastAcrossRegions is the time from a plain node of one region to one of another, through both
-// control nodes, with the production intervals, on loopback.
+// BenchmarkBroadcastAcrossRegions measures the time that a message takes from an ordinary node in one
+// region to an ordinary node in another, through both control nodes. It uses the production intervals, on
+// loopback.
 func BenchmarkBroadcastAcrossRegions(b *testing.B) {
 	cluster := newTestCluster(b)
 	arrived := make(chan string, 16)
 	production := func(wan bool) func(*gossip.Config) {
 		return func(c *gossip.Config) { c.WAN, c.ProbeInterval = wan, 0 }
 	}
+
 	a1 := cluster.start("a1", "r1", production(true))
 	a2 := cluster.start("a2", "r1", production(false))
 	b1 := cluster.start("b1", "r2", production(true))
@@ -26,10 +28,12 @@ func BenchmarkBroadcastAcrossRegions(b *testing.B) {
 			return true
 		}
 	})
-	a1.sees(b, "region/a1 alive", "region/a2 alive", "wan/a1 alive", "wan/b1 alive")
-	b1.sees(b, "region/b1 alive", "region/b2 alive", "wan/a1 alive", "wan/b1 alive")
-	a2.sees(b, "region/a1 alive", "region/a2 alive")
-	b2.sees(b, "region/b1 alive", "region/b2 alive")
+
+	a1.waitForMembers(b, "region/a1 alive", "region/a2 alive", "wan/a1 alive", "wan/b1 alive")
+	b1.waitForMembers(b, "region/b1 alive", "region/b2 alive", "wan/a1 alive", "wan/b1 alive")
+	a2.waitForMembers(b, "region/a1 alive", "region/a2 alive")
+	b2.waitForMembers(b, "region/b1 alive", "region/b2 alive")
+
 	for i := 0; b.Loop(); i++ {
 		msg := fmt.Sprintf("deny %d", i)
 		if err := a2.Broadcast([]byte(msg)); err != nil {
@@ -40,7 +44,7 @@ func BenchmarkBroadcastAcrossRegions(b *testing.B) {
 			select {
 			case got = <-arrived:
 			case <-timeout:
-				b.Fatal("it never arrived")
+				b.Fatal("the message did not arrive within 10s")
 			}
 		}
 	}

@@ -19,24 +19,27 @@ func FuzzDecodeMeta(f *testing.F) {
 	f.Add(seed)
 	f.Add([]byte{})
 	f.Add(bytes.Repeat([]byte{0x18, 0x01}, 200))
+
 	f.Fuzz(func(t *testing.T, b []byte) {
 		self, err := gossip.DecodeMeta(b)
 		if err != nil {
 			return
 		}
+
 		again, err := gossip.EncodeMeta(self)
 		if err != nil {
-			if len(b) < 500 { // a longer one may pass the limit: roles can take a byte more than they came in
-				t.Fatalf("what was decoded cannot be encoded: %v", err)
+			if len(b) < 500 { // a longer input may exceed the size limit, because roles can grow by a byte when re-encoded
+				t.Fatalf("EncodeMeta failed for metadata that DecodeMeta accepted: %v", err)
 			}
 			return
 		}
+
 		back, err := gossip.DecodeMeta(again)
 		if err != nil {
 			t.Fatal(err)
 		}
 		if diff := cmp.Diff(self, back); diff != "" {
-			t.Fatal(diff)
+			t.Fatalf("metadata changed in a round trip (-before +after):\n%s", diff)
 		}
 	})
 }
@@ -46,17 +49,19 @@ func FuzzDecodeState(f *testing.F) {
 	f.Add([]byte{})
 	f.Add([]byte{0, 0})
 	f.Add([]byte{0xff, 0xff, 1})
+
 	f.Fuzz(func(t *testing.T, b []byte) {
 		all, err := gossip.DecodeState(b)
 		if err != nil {
 			return
 		}
+
 		size := 0
 		for _, msg := range all {
 			size += 2 + len(msg)
 		}
 		if size != len(b) {
-			t.Fatalf("%d bytes of messages in %d", size, len(b))
+			t.Fatalf("decoded messages account for %d bytes, want all %d bytes of the input", size, len(b))
 		}
 	})
 }

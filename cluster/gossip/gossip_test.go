@@ -25,7 +25,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// patience bounds every wait; a test that works never reaches it.
+// patience is the timeout for every wait. A passing test never reaches it.
 const patience = 2 * time.Minute
 
 func newKey() []byte {
@@ -34,7 +34,8 @@ func newKey() []byte {
 	return k
 }
 
-// testMesh is what the nodes of a test share: the addresses that a view would hold.
+// testCluster holds the state that the nodes of a test share: the gossip key, and the addresses that a view
+// would provide.
 type testCluster struct {
 	t   testing.TB
 	key []byte
@@ -61,8 +62,8 @@ type node struct {
 	*gossip.Mesh
 	id   string
 	addr string
-	stop func() // graceful
-	kill func() // its network goes first, so that nobody hears a good-bye
+	stop func() // leaves the pool gracefully
+	kill func() // closes the sockets first, so that the others get no leave message
 
 	mu  sync.Mutex
 	got []string
@@ -74,7 +75,7 @@ func (n *node) received() []string {
 	return append([]string(nil), n.got...)
 }
 
-// start runs a node of a region on a new port.
+// start runs a node in the given region, on a new port.
 func (cluster *testCluster) start(id, region string, change func(*gossip.Config)) *node {
 	cluster.t.Helper()
 	l, pc, err := gossip.Listen("127.0.0.1:0")
@@ -84,6 +85,7 @@ func (cluster *testCluster) start(id, region string, change func(*gossip.Config)
 	cluster.mu.Lock()
 	cluster.addrs[id] = l.Addr().String()
 	cluster.mu.Unlock()
+
 	n := &node{id: id, addr: l.Addr().String()}
 	config := gossip.Config{
 		MeshID: "m1", Self: gossip.Self{NodeID: id, Region: region, Version: "1.0.0", MeshAddr: "127.0.0.1:7443",
@@ -104,13 +106,14 @@ func (cluster *testCluster) start(id, region string, change func(*gossip.Config)
 	if n.Mesh, err = gossip.New(config); err != nil {
 		cluster.t.Fatal(err)
 	}
+
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan error, 1)
 	go func() { done <- n.Run(ctx) }()
 	n.stop = sync.OnceFunc(func() {
 		cancel()
 		if err := <-done; err != nil {
-			cluster.t.Errorf("run %s: %v", id, err)
+			cluster.t.Errorf("Run of node %s returned an unexpected error: %v", id, err)
 		}
 	})
 	n.kill = func() {
@@ -122,8 +125,8 @@ func (cluster *testCluster) start(id, region string, change func(*gossip.Config)
 	return n
 }
 
-// sees waits until n lists exactly these members, as "pool/id state".
-func (n *node) sees(t testing.TB, want ...string) {
+// waitForMembers waits until n lists exactly these members, each formatted as "pool/id state".
+func (n *node) waitForMembers(t testing.TB, want ...string) {
 	t.Helper()
 	diff := ""
 	defer func() {
@@ -131,7 +134,7 @@ func (n *node) sees(t testing.TB, want ...string) {
 			t.Logf("members that %s sees (-want +got):\n%s", n.id, diff)
 		}
 	}()
-	waittest.Eventually(t, "the members", func() bool {
+	waittest.Eventually(t, "the node lists the expected members", func() bool {
 		var got []string
 		for _, m := range n.Members() {
 			got = append(got, fmt.Sprintf("%s/%s %s", m.Pool, m.NodeID, m.State()))
@@ -141,9 +144,9 @@ func (n *node) sees(t testing.TB, want ...string) {
 	})
 }
 
-// tell has a node spread a message until all the others have it: again now and then, since gossip promises
-// nothing.
-func (n *node) tell(t *testing.T, msg string, others ...*node) {
+// broadcastUntilReceived broadcasts a message until all the other nodes have received it. It repeats the
+// broadcast periodically, because gossip does not guarantee delivery.
+func (n *node) broadcastUntilReceived(t *testing.T, msg string, others ...*node) {
 	t.Helper()
 	polls := 0
 	waittest.Eventually(t, fmt.Sprintf("%.20q at all", msg), func() bool {
@@ -165,29 +168,30 @@ func TestMemberFailsAndRejoinsAtNewAddress(t *testing.T) {
 	b := cluster.start("b", "r1", nil)
 	c := cluster.start("c", "r1", nil)
 	for _, n := range []*node{a, b, c} {
-		n.sees(t, "region/a alive", "region/b alive", "region/c alive")
+		n.waitForMembers(t, "region/a alive", "region/b alive", "region/c alive")
 	}
+
 	m := a.Members()[1]
 	want := gossip.Self{NodeID: "b", Region: "r1", Version: "1.0.0", MeshAddr: "127.0.0.1:7443",
 		Roles: []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY}}
 	if diff := cmp.Diff(want, m.Self); diff != "" || m.Addr.String() != b.addr {
-		t.Errorf("member b at %s (-want +got):\n%s", m.Addr, diff)
+		t.Errorf("member b has the address %s, want its listener's; metadata (-want +got):\n%s", m.Addr, diff)
 	}
 
 	before := c.addr
 	c.kill()
-	a.sees(t, "region/a alive", "region/b alive", "region/c gone")
-	if held, err := net.Listen("tcp", before); err == nil { // so that it gets another port
+	a.waitForMembers(t, "region/a alive", "region/b alive", "region/c gone")
+	if held, err := net.Listen("tcp", before); err == nil { // occupy the old port, so that the restarted node gets a different one
 		defer held.Close()
 	}
 	again := cluster.start("c", "r1", nil)
-	a.sees(t, "region/a alive", "region/b alive", "region/c alive")
-	b.sees(t, "region/a alive", "region/b alive", "region/c alive")
-	waittest.Eventually(t, "the new address", func() bool { return a.Members()[2].Addr.String() == again.addr })
+	a.waitForMembers(t, "region/a alive", "region/b alive", "region/c alive")
+	b.waitForMembers(t, "region/a alive", "region/b alive", "region/c alive")
+	waittest.Eventually(t, "node a knows the new address of node c", func() bool { return a.Members()[2].Addr.String() == again.addr })
 
 	b.stop()
-	a.sees(t, "region/a alive", "region/b gone", "region/c alive")
-	waittest.Eventually(t, "the gauges", func() bool {
+	a.waitForMembers(t, "region/a alive", "region/b gone", "region/c alive")
+	waittest.Eventually(t, "the metrics show 2 alive members and 1 gone", func() bool {
 		got := gauges(t, registry, "iapmesh_gossip_members")
 		return got["region/alive"] == 2 && got["region/gone"] == 1
 	})
@@ -206,18 +210,20 @@ func TestUnauthorizedNodesCannotJoin(t *testing.T) {
 			a := cluster.start("a", "r1", nil)
 			b := cluster.start("b", "r1", nil)
 			stranger := cluster.start("x", "r1", change)
+
 			if err := stranger.Broadcast([]byte("hello")); err != nil {
 				t.Fatal(err)
 			}
-			a.sees(t, "region/a alive", "region/b alive")
-			// The stranger has tried each seed several times by the time that a message has gone round.
+			a.waitForMembers(t, "region/a alive", "region/b alive")
+
+			// By the time these messages are delivered, the unauthorized node has tried each seed several times.
 			for i := range 10 {
-				a.tell(t, fmt.Sprintf("message %d", i), b)
+				a.broadcastUntilReceived(t, fmt.Sprintf("message %d", i), b)
 			}
-			a.sees(t, "region/a alive", "region/b alive")
-			stranger.sees(t, "region/x alive")
+			a.waitForMembers(t, "region/a alive", "region/b alive")
+			stranger.waitForMembers(t, "region/x alive")
 			if got := a.received(); len(got) != 0 {
-				t.Errorf("received from a stranger: %q", got)
+				t.Errorf("messages received from the unauthorized node = %q, want none", got)
 			}
 		})
 	}
@@ -231,44 +237,47 @@ func TestMessagesReachEveryRegion(t *testing.T) {
 	a2 := cluster.start("a2", "r1", nil)
 	b1 := cluster.start("b1", "r2", control)
 	b2 := cluster.start("b2", "r2", nil)
-	a1.sees(t, "region/a1 alive", "region/a2 alive", "wan/a1 alive", "wan/b1 alive")
-	b1.sees(t, "region/b1 alive", "region/b2 alive", "wan/a1 alive", "wan/b1 alive")
-	a2.sees(t, "region/a1 alive", "region/a2 alive")
-	b2.sees(t, "region/b1 alive", "region/b2 alive")
+	a1.waitForMembers(t, "region/a1 alive", "region/a2 alive", "wan/a1 alive", "wan/b1 alive")
+	b1.waitForMembers(t, "region/b1 alive", "region/b2 alive", "wan/a1 alive", "wan/b1 alive")
+	a2.waitForMembers(t, "region/a1 alive", "region/a2 alive")
+	b2.waitForMembers(t, "region/b1 alive", "region/b2 alive")
 
 	big := strings.Repeat("x", gossip.MaxMessage)
 	for _, msg := range []string{"deny ana", big} {
-		a2.tell(t, msg, a1, b1, b2)
+		a2.broadcastUntilReceived(t, msg, a1, b1, b2)
 	}
+
 	for _, msg := range []string{"", big + "x"} {
 		if err := a2.Broadcast([]byte(msg)); !fault.Is(err, fault.Invalid) {
-			t.Errorf("a message of %d bytes: %v", len(msg), err)
+			t.Errorf("Broadcast of %d bytes: got error %v, want Invalid", len(msg), err)
 		}
 	}
-	// Once each, and none came back to its sender.
-	b2.tell(t, "deny bob", a2, a1, b1)
+
+	// Each node receives each message once, and no message returns to its sender.
+	b2.broadcastUntilReceived(t, "deny bob", a2, a1, b1)
 	for _, n := range []*node{a1, b1} {
 		if got := n.received(); len(got) != 3 {
-			t.Errorf("%s received %d messages of three", n.id, len(got))
+			t.Errorf("node %s received %d messages, want 3", n.id, len(got))
 		}
 	}
 	if got := a2.received(); len(got) != 1 || got[0] != "deny bob" {
-		t.Errorf("the sender received %q", got)
+		t.Errorf("the first sender received %q, want only \"deny bob\"", got)
 	}
 }
 
 func TestForgedMessageIsNotForwarded(t *testing.T) {
 	t.Parallel()
 	cluster := newTestCluster(t)
-	// The liar reaches the far node through the pool between regions only, so through the honest one.
+	// The forger can reach the far node only through the WAN pool, and so only through the honest node.
 	honest := cluster.start("b", "r2", func(c *gossip.Config) { c.WAN = true })
 	far := cluster.start("c", "r2", nil)
-	liar := cluster.start("a", "r1", func(c *gossip.Config) { c.WAN = true })
-	honest.sees(t, "region/b alive", "region/c alive", "wan/a alive", "wan/b alive")
-	liar.tell(t, "forged", honest)
-	liar.tell(t, "genuine", honest, far)
+	forger := cluster.start("a", "r1", func(c *gossip.Config) { c.WAN = true })
+	honest.waitForMembers(t, "region/b alive", "region/c alive", "wan/a alive", "wan/b alive")
+
+	forger.broadcastUntilReceived(t, "forged", honest)
+	forger.broadcastUntilReceived(t, "genuine", honest, far)
 	if got := far.received(); len(got) != 1 || got[0] != "genuine" {
-		t.Errorf("passed on: %q", got)
+		t.Errorf("forwarded messages = %q, want only \"genuine\"", got)
 	}
 }
 
@@ -280,19 +289,21 @@ func TestLateMemberReceivesCurrentMessages(t *testing.T) {
 			return [][]byte{[]byte("deny ana"), nil, bytes.Repeat([]byte("x"), gossip.MaxMessage+1)}
 		}
 	})
+
 	late := cluster.start("b", "r1", nil)
-	waittest.Eventually(t, "the message", func() bool { return len(late.received()) > 0 })
+	waittest.Eventually(t, "the late member has received a message", func() bool { return len(late.received()) > 0 })
 	if got := late.received(); len(got) != 1 || got[0] != "deny ana" {
-		t.Errorf("heard %q", got)
+		t.Errorf("the late member received %q, want only \"deny ana\"", got)
 	}
 }
 
-func TestKeysRotate(t *testing.T) {
+func TestKeyRotationLocksOutNodesWithOldKey(t *testing.T) {
 	t.Parallel()
 	cluster := newTestCluster(t)
 	a, b := cluster.start("a", "r1", nil), cluster.start("b", "r1", nil)
-	a.sees(t, "region/a alive", "region/b alive")
-	b.sees(t, "region/a alive", "region/b alive")
+	a.waitForMembers(t, "region/a alive", "region/b alive")
+	b.waitForMembers(t, "region/a alive", "region/b alive")
+
 	next := newKey()
 	for _, keys := range [][][]byte{{cluster.key, next}, {next, cluster.key}, {next}} {
 		for _, n := range []*node{a, b} {
@@ -301,16 +312,18 @@ func TestKeysRotate(t *testing.T) {
 			}
 		}
 	}
-	a.tell(t, "under the new key", b)
-	old := cluster.start("x", "r1", nil) // has the old key alone
+	a.broadcastUntilReceived(t, "under the new key", b)
+
+	old := cluster.start("x", "r1", nil) // has only the old key
 	c := cluster.start("c", "r1", func(c *gossip.Config) { c.Keys = [][]byte{next} })
-	c.sees(t, "region/a alive", "region/b alive", "region/c alive")
-	old.sees(t, "region/x alive")
+	c.waitForMembers(t, "region/a alive", "region/b alive", "region/c alive")
+	old.waitForMembers(t, "region/x alive")
+
 	if err := a.SetKeys(nil); !fault.Is(err, fault.Invalid) {
-		t.Errorf("no keys: %v", err)
+		t.Errorf("SetKeys without keys: got error %v, want Invalid", err)
 	}
 	if err := a.SetKeys([][]byte{next[:16]}); !fault.Is(err, fault.Invalid) {
-		t.Errorf("a short key: %v", err)
+		t.Errorf("SetKeys with a short key: got error %v, want Invalid", err)
 	}
 }
 
@@ -339,6 +352,7 @@ func TestUnauthenticatedStreamsAreLimited(t *testing.T) {
 	cluster := newTestCluster(t)
 	registry := prometheus.NewRegistry()
 	a := cluster.start("a", "r1", func(c *gossip.Config) { c.Registerer = registry })
+
 	pc, err := net.Dial("udp", a.addr)
 	if err != nil {
 		t.Fatal(err)
@@ -350,11 +364,13 @@ func TestUnauthenticatedStreamsAreLimited(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	waittest.Eventually(t, "refused packets",
+	waittest.Eventually(t, "five packets are refused for their label",
 		func() bool { return gauges(t, registry, "iapmesh_gossip_refused_total")["label"] >= 5 })
-	waittest.Eventually(t, "a malformed one",
+	waittest.Eventually(t, "a packet is refused as malformed",
 		func() bool { return gauges(t, registry, "iapmesh_gossip_refused_total")["malformed"] >= 1 })
-	// More than one address may hold, however long the machine takes: those that say nothing end after a while.
+
+	// Keep opening connections until the per-address limit is exceeded. A fixed number might not be enough on
+	// a slow machine, because silent connections time out.
 	waittest.Eventually(t, "refusals", func() bool {
 		c, err := net.Dial("tcp", a.addr)
 		if err != nil {
@@ -365,15 +381,15 @@ func TestUnauthenticatedStreamsAreLimited(t *testing.T) {
 	})
 }
 
-// A holder of the gossip key, such as a node that is quarantined and whose keys have not been rotated yet,
-// can seal what memberlist 0.7.0 panics on when it opens it.
-func TestAnInsiderCannotCrashANode(t *testing.T) {
+// A node with the gossip key, such as a quarantined node before the keys are rotated, can encrypt messages
+// that make memberlist 0.7.0 panic when it decrypts them.
+func TestMalformedEncryptedMessagesDoNotCrashNode(t *testing.T) {
 	t.Parallel()
 	cluster := newTestCluster(t)
 	registry := prometheus.NewRegistry()
 	a := cluster.start("a", "r1", func(c *gossip.Config) { c.Registerer = registry })
 	b := cluster.start("b", "r1", nil)
-	a.sees(t, "region/a alive", "region/b alive")
+	a.waitForMembers(t, "region/a alive", "region/b alive")
 
 	block, err := aes.NewCipher(cluster.key)
 	if err != nil {
@@ -383,6 +399,7 @@ func TestAnInsiderCannotCrashANode(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	const label = "m1/region/r1"
 	header := append([]byte{244, byte(len(label))}, label...)
 	seal := func(version byte, plain, data []byte) []byte {
@@ -390,7 +407,7 @@ func TestAnInsiderCannotCrashANode(t *testing.T) {
 		_, _ = rand.Read(nonce)
 		return gcm.Seal(append([]byte{version}, nonce...), nonce, plain, data)
 	}
-	overlong := bytes.Repeat([]byte{0xff}, 16) // as padding: 255 of 16 bytes
+	overlong := bytes.Repeat([]byte{0xff}, 16) // claims 255 bytes of padding in a 16-byte message
 
 	udp, err := net.Dial("udp", a.addr)
 	if err != nil {
@@ -403,6 +420,7 @@ func TestAnInsiderCannotCrashANode(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	stream := func(version byte, plain []byte, size uint32) {
 		if size == 0 {
 			size = uint32(29 + len(plain))
@@ -412,26 +430,29 @@ func TestAnInsiderCannotCrashANode(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer c.Close()
-		frame := binary.BigEndian.AppendUint32([]byte{10}, size) // encryptMsg
+		frame := binary.BigEndian.AppendUint32([]byte{10}, size) // 10 is memberlist's encryptMsg type
 		sealed := seal(version, plain, append(bytes.Clone(frame), label...))
-		_, _ = c.Write(append(append(bytes.Clone(header), frame...), sealed...)) // it may be closed meanwhile
+		_, _ = c.Write(append(append(bytes.Clone(header), frame...), sealed...)) // the node may already have closed the connection
 		_, _ = io.Copy(io.Discard, c)
 	}
+
 	stream(1, nil, 0)
 	stream(0, overlong, 0)
 	stream(1, []byte("x"), 16<<20)
-	waittest.Eventually(t, "six refusals",
+
+	waittest.Eventually(t, "six messages are refused as malformed",
 		func() bool { return gauges(t, registry, "iapmesh_gossip_refused_total")["malformed"] >= 6 })
-	b.tell(t, "still there", a)
+	b.broadcastUntilReceived(t, "still there", a)
 }
 
-func TestConfigIsChecked(t *testing.T) {
+func TestNewRejectsInvalidConfig(t *testing.T) {
 	t.Parallel()
 	l, pc, err := gossip.Listen("127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { l.Close(); pc.Close() })
+
 	for name, change := range map[string]func(*gossip.Config){
 		"no mesh":       func(c *gossip.Config) { c.MeshID = "" },
 		"no listener":   func(c *gossip.Config) { c.Listener = nil },
@@ -452,19 +473,20 @@ func TestConfigIsChecked(t *testing.T) {
 				Keys: [][]byte{newKey()}}
 			change(&c)
 			if _, err := gossip.New(c); !fault.Is(err, fault.Invalid) {
-				t.Errorf("%v, want invalid", err)
+				t.Errorf("New: got error %v, want Invalid", err)
 			}
 		})
 	}
 }
 
-// gauges returns a metric's values by its label values, joined by slashes.
+// gauges returns a metric's values, keyed by their label values joined with slashes.
 func gauges(t *testing.T, g prometheus.Gatherer, name string) map[string]float64 {
 	t.Helper()
 	families, err := g.Gather()
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	out := map[string]float64{}
 	for _, f := range families {
 		if f.GetName() != name {

@@ -10,7 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 )
 
-// lossyConn loses every packet that it is asked to send.
+// lossyConn drops every outgoing packet.
 type lossyConn struct{ net.PacketConn }
 
 func (lossyConn) WriteTo(b []byte, _ net.Addr) (int, error) { return len(b), nil }
@@ -22,5 +22,5 @@ func TestBroadcastSurvivesLostPackets(t *testing.T) {
 	must.Do(t, a.Broadcast([]byte("deny ana")))
 
 	b := cluster.start("b", "r1", nil)
-	waittest.Eventually(t, "the message", func() bool { return slices.Contains(b.received(), "deny ana") })
+	waittest.Eventually(t, "node b has received the message", func() bool { return slices.Contains(b.received(), "deny ana") })
 }

@@ -11,8 +11,8 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/gossip"
 )
 
-// watch notes whom a node takes for anything but alive, among those that are.
-func (n *node) watch(t *testing.T, alive ...string) {
+// checkStayAlive fails the test if n ever considers one of the given members to be anything but alive.
+func (n *node) checkStayAlive(t *testing.T, alive ...string) {
 	t.Helper()
 	ctx, stop := context.WithCancel(context.Background())
 	var watching sync.WaitGroup
@@ -22,7 +22,7 @@ func (n *node) watch(t *testing.T, alive ...string) {
 		for {
 			for _, m := range n.Members() {
 				if !m.Alive && slices.Contains(alive, m.NodeID) {
-					t.Errorf("%s takes %s for %s", n.id, m.NodeID, m.State())
+					t.Errorf("node %s considers node %s to be %s, want alive", n.id, m.NodeID, m.State())
 				}
 			}
 			select {
@@ -32,60 +32,64 @@ func (n *node) watch(t *testing.T, alive ...string) {
 			}
 		}
 	})
+
 	t.Cleanup(func() {
 		stop()
 		watching.Wait()
 	})
 }
 
-// A node was revoked while a change of the key was under way: the ring holds three keys for a moment. At each
-// step, with only some of the nodes at it, every two understand each other; at the end the revoked node's
-// keys say nothing to anybody.
+// A node is revoked while a key rotation is in progress, so the keyring briefly holds three keys. At every
+// step, the remaining nodes must be able to exchange messages, even if only one of them has applied the
+// step. At the end, no node accepts the revoked node's keys.
 func TestMembershipSurvivesStagedKeyRotation(t *testing.T) {
 	t.Parallel()
 	cluster := newTestCluster(t)
-	// A machine that stands still for a moment kills nobody.
-	calm := func(c *gossip.Config) { c.ProbeInterval = 2 * time.Second }
-	a, b, x := cluster.start("a", "r1", calm), cluster.start("b", "r1", calm), cluster.start("x", "r1", calm)
-	a.sees(t, "region/a alive", "region/b alive", "region/x alive")
-	b.sees(t, "region/a alive", "region/b alive", "region/x alive")
-	a.watch(t, "a", "b")
-	b.watch(t, "a", "b")
+	// A long probe interval keeps a brief pause of the machine from marking members as dead.
+	slowProbes := func(c *gossip.Config) { c.ProbeInterval = 2 * time.Second }
+	a, b, x := cluster.start("a", "r1", slowProbes), cluster.start("b", "r1", slowProbes), cluster.start("x", "r1", slowProbes)
+	a.waitForMembers(t, "region/a alive", "region/b alive", "region/x alive")
+	b.waitForMembers(t, "region/a alive", "region/b alive", "region/x alive")
+	a.checkStayAlive(t, "a", "b")
+	b.checkStayAlive(t, "a", "b")
+
 	sent := 0
-	understand := func() {
+	exchangeMessages := func() {
 		t.Helper()
 		for _, pair := range [][2]*node{{a, b}, {b, a}} {
 			sent++
-			pair[0].tell(t, fmt.Sprintf("message %d", sent), pair[1])
+			pair[0].broadcastUntilReceived(t, fmt.Sprintf("message %d", sent), pair[1])
 		}
 	}
+
 	first, second, third := cluster.key, newKey(), newKey()
 	for step, ring := range [][][]byte{
-		{first, second}, {second, first}, // a change that x still hears of
-		{second, first, third}, {third, second, first}, {third}, // it is revoked
+		{first, second}, {second, first}, // a rotation that x still takes part in
+		{second, first, third}, {third, second, first}, {third}, // the rotation after x is revoked
 	} {
 		for _, n := range []*node{a, b} {
 			if err := n.SetKeys(ring); err != nil {
 				t.Fatal(err)
 			}
-			understand()
+			exchangeMessages()
 		}
 		if step < 2 {
 			if err := x.SetKeys(ring); err != nil {
 				t.Fatal(err)
 			}
-			understand()
+			exchangeMessages()
 		}
 	}
+
 	heard := len(a.received())
 	if err := x.Broadcast([]byte("from beyond")); err != nil {
 		t.Fatal(err)
 	}
-	a.sees(t, "region/a alive", "region/b alive", "region/x gone")
-	understand()
+	a.waitForMembers(t, "region/a alive", "region/b alive", "region/x gone")
+	exchangeMessages()
 	for _, n := range []*node{a, b} {
 		if slices.Contains(n.received()[heard:], "from beyond") {
-			t.Errorf("%s has understood what the revoked node said", n.id)
+			t.Errorf("node %s received a message from the revoked node, want it rejected", n.id)
 		}
 	}
 }

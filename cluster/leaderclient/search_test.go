@@ -12,17 +12,18 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-func TestSearch(t *testing.T) {
+func TestSearchFindsLeaderAmongCandidates(t *testing.T) {
 	t.Parallel()
 	type answer struct {
 		names []string
 		kind  fault.Kind
 	}
 	notLeader, denied := answer{kind: fault.Unavailable}, answer{kind: fault.Denied}
+
 	for name, tc := range map[string]struct {
-		answers map[string]answer // by candidate; who is missing answers well
+		answers map[string]answer // by candidate; a candidate without an entry succeeds
 		asked   []string
-		want    fault.Kind // 0: no error
+		want    fault.Kind // 0 if no error is expected
 	}{
 		"the first one leads":        {nil, []string{"a"}, 0},
 		"the next one leads":         {map[string]answer{"a": notLeader}, []string{"a", "b"}, 0},
@@ -37,6 +38,7 @@ func TestSearch(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				ctx, cancel := context.WithTimeout(t.Context(), 1500*time.Millisecond)
 				defer cancel()
+
 				var asked []string
 				err := leaderclient.Search[string]{
 					Candidates: func() []string { return []string{"a", "a", "b", "c"} }, Pause: time.Second,
@@ -49,7 +51,8 @@ func TestSearch(t *testing.T) {
 					},
 				}.Run(ctx)
 				if !slices.Equal(asked, tc.asked) || tc.want == 0 != (err == nil) || err != nil && !fault.Is(err, tc.want) {
-					t.Errorf("asked %v, error %v; want %v, %v", asked, err, tc.asked, tc.want)
+					t.Errorf("Search asked %v and returned error %v; want it to ask %v and return kind %v",
+						asked, err, tc.asked, tc.want)
 				}
 			})
 		})
@@ -59,6 +62,7 @@ func TestSearch(t *testing.T) {
 func TestCallerCancelsSearch(t *testing.T) {
 	t.Parallel()
 	enough := errors.New("enough")
+
 	err := leaderclient.Search[string]{
 		Candidates: func() []string { return []string{"a", "b"} },
 		Ask: func(_ context.Context, who string) ([]string, error) {
@@ -66,13 +70,14 @@ func TestCallerCancelsSearch(t *testing.T) {
 		},
 		Failed: func(errs []error) error {
 			if len(errs) != 2 {
-				t.Errorf("errors %v, want one of each candidate", errs)
+				t.Errorf("Failed got the errors %v, want one per candidate", errs)
 			}
 			return enough
 		},
 	}.Run(t.Context())
+
 	if !errors.Is(err, enough) {
-		t.Errorf("error %v", err)
+		t.Errorf("Run: got error %v, want the error that Failed returned", err)
 	}
 }
 
@@ -81,7 +86,7 @@ func TestRetryJitterScalesWithMeshSize(t *testing.T) {
 	for name, tc := range map[string]struct {
 		nodes       int
 		deadline    bool
-		least, most int // rounds in ten minutes
+		least, most int // bounds on the number of search rounds in ten minutes
 	}{
 		"a small mesh":           {10, false, 3750, 4001},
 		"a large one":            {5000, false, 150, 350},
@@ -96,6 +101,7 @@ func TestRetryJitterScalesWithMeshSize(t *testing.T) {
 					ctx, cancel = context.WithTimeout(ctx, time.Hour)
 					defer cancel()
 				}
+
 				rounds := 0
 				c := &leaderclient.Client{Nodes: func() int { return tc.nodes },
 					ControlNodes: func() []leaderclient.ControlNode {
@@ -103,10 +109,10 @@ func TestRetryJitterScalesWithMeshSize(t *testing.T) {
 						return nil
 					}}
 				if err := c.Call(ctx, "report", nil); !fault.Is(err, fault.Unavailable) {
-					t.Error(err)
+					t.Errorf("Call without control nodes: got error %v, want Unavailable", err)
 				}
 				if rounds < tc.least || rounds > tc.most {
-					t.Errorf("%d rounds, want %d to %d", rounds, tc.least, tc.most)
+					t.Errorf("search rounds in ten minutes = %d, want %d to %d", rounds, tc.least, tc.most)
 				}
 			})
 		})

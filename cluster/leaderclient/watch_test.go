@@ -17,12 +17,12 @@ import (
 	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
-func TestIdempotentCallLeavesReplacedLeader(t *testing.T) {
+func TestIdempotentCallFailsOverFromReplacedLeader(t *testing.T) {
 	t.Parallel()
 	const s, never = time.Second, time.Hour
 	for name, tc := range map[string]struct {
 		idempotent     bool
-		oldTakes       time.Duration // to answer a call
+		oldTakes       time.Duration // how long the old leader takes to answer a call
 		elected, ready time.Duration // when the new leader is announced, and when it accepts calls
 		want           bool
 	}{
@@ -66,7 +66,7 @@ func TestIdempotentCallLeavesReplacedLeader(t *testing.T) {
 			})
 
 			if (err == nil) != tc.want {
-				t.Errorf("%s: want an answer: %t, got error %v", name, tc.want, err)
+				t.Errorf("%s: want success = %t, got error %v", name, tc.want, err)
 			}
 		})
 	}

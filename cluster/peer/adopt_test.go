@@ -9,13 +9,14 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-func TestAReverseConnectionIsVerifiedOnBothSides(t *testing.T) {
+func TestReverseConnectionIsVerifiedOnBothSides(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	cert := m.node("plant", keyring.RoleProxy)
 	m.nodes["plant"].Addresses.DialOut = true
 	plant, dialer := m.port(cert, nil, map[string]peer.Policy{peer.ProtoProxy: peer.Proxy}), m.dialer(cert)
-	// connect returns both ends of a connection from the plant to a new node.
+
+	// connect returns both ends of a connection from the dial-out proxy "plant" to a new node.
 	connect := func(id string, role keyring.Role) (inside, outside *peer.Conn, _ *port) {
 		t.Helper()
 		other := m.port(m.node(id, role), nil, nil)
@@ -36,10 +37,10 @@ func TestAReverseConnectionIsVerifiedOnBothSides(t *testing.T) {
 
 	inside, _, _ := connect("control", keyring.RoleControl)
 	if err := plant.Adopt(inside, peer.ProtoProxy, nil); !fault.Is(err, fault.Denied) {
-		t.Errorf("a node that is no proxy sends requests: %v", err)
+		t.Errorf("Adopt for requests from a node that is not a proxy: got error %v, want Denied", err)
 	}
 	if err := plant.Adopt(inside, peer.ProtoMesh, nil); !fault.Is(err, fault.Unavailable) {
-		t.Errorf("a protocol without a listener: %v", err)
+		t.Errorf("Adopt for a protocol without a listener: got error %v, want Unavailable", err)
 	}
 
 	inside, outside, eu := connect("eu", keyring.RoleProxy)
@@ -47,20 +48,22 @@ func TestAReverseConnectionIsVerifiedOnBothSides(t *testing.T) {
 		t.Fatal(err)
 	}
 	greeting := make([]byte, 1)
-	if _, err := io.ReadFull(outside, greeting); err != nil || greeting[0] != 'y' || echoes(outside) != nil {
-		t.Fatalf("the plant does not serve: %q, %v", greeting, err)
+	if _, err := io.ReadFull(outside, greeting); err != nil || greeting[0] != 'y' || checkEcho(outside) != nil {
+		t.Fatalf("greeting = %q, error %v; want \"y\" and a working echo on the adopted connection", greeting, err)
 	}
+
 	c, err := m.dialer(m.node("us", keyring.RoleProxy)).Dial(t.Context(), peer.ProtoReverse, "eu", eu.addr)
-	if err == nil { // a proxy that does not dial out learns of the refusal when it reads
-		ended(t, c)
+	if err == nil { // a proxy that is not a dial-out node sees the refusal only when it reads
+		waitForClose(t, c)
 		c.Close()
 	}
+
 	m.setState("eu", keyring.NodeRevoked)
 	dialer.Recheck()
-	ended(t, outside)
+	waitForClose(t, outside)
 
 	inside, _, ap := connect("ap", keyring.RoleProxy)
 	m.setState("plant", keyring.NodeRevoked)
 	ap.Recheck()
-	ended(t, inside)
+	waitForClose(t, inside)
 }

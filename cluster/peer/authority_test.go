@@ -15,7 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// authority is the mesh's real CA.
+// authority creates a CA with the production code, unlike the handmade CA of newMesh.
 func (m *mesh) authority() (keyring.Authority, ed25519.PrivateKey) {
 	m.t.Helper()
 	a, key, err := keyring.NewAuthority(rand.Reader, time.Now(), trustDomain)
@@ -39,9 +39,10 @@ func request(t *testing.T, key ed25519.PrivateKey) *x509.CertificateRequest {
 	return csr
 }
 
-// What the mesh's own CA issues must work everywhere: for a joiner that pinned the root before it was
-// rotated, among nodes, and for grpcurl -cacert root.pem -cert ana.pem -key ana.key -authority <node id>.
-func TestWithCertificatesOfTheMeshAuthority(t *testing.T) {
+// Certificates from the mesh's real CA must work everywhere: for a joining node that pinned the root before
+// it was rotated, between nodes, and for `grpcurl -cacert root.pem -cert ana.pem -key ana.key -authority
+// <node id>`.
+func TestCertificatesFromRotatedCAWorkForAllClients(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	first, firstKey := m.authority()
@@ -50,6 +51,7 @@ func TestWithCertificatesOfTheMeshAuthority(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	issue := func(key ed25519.PrivateKey, id string) *tls.Certificate {
 		leaf, err := keyring.IssueNode(second, secondKey, request(t, key), keyring.NodeTemplate{
 			TrustDomain: trustDomain, Region: "r1", NodeID: id, Control: id == "c1", Now: time.Now(),
@@ -60,6 +62,7 @@ func TestWithCertificatesOfTheMeshAuthority(t *testing.T) {
 		return &tls.Certificate{Certificate: [][]byte{leaf.Raw, crossed.Raw, second.Certificate.Raw,
 			first.Certificate.Raw}, PrivateKey: key}
 	}
+
 	s := m.service("c1", map[string]peer.Policy{peer.ProtoAdmin: peer.Admin, peer.ProtoJoin: peer.Nobody,
 		peer.ProtoMesh: peer.AnyNode})
 	key := func(id string) ed25519.PrivateKey {
@@ -77,7 +80,7 @@ func TestWithCertificatesOfTheMeshAuthority(t *testing.T) {
 	for name, root := range map[string]keyring.Authority{"retired root": first, "new root": second} {
 		conn, err := peer.Pinned{Pin: keyring.Pin(root.Certificate)}.Dial(t.Context(), s.addr)
 		if err != nil {
-			t.Errorf("join pinned to the %s: %v", name, err)
+			t.Errorf("join pinned to the %s failed: %v", name, err)
 			continue
 		}
 		conn.Close()
@@ -85,7 +88,7 @@ func TestWithCertificatesOfTheMeshAuthority(t *testing.T) {
 
 	d := m.dialer(issue(key("n1"), "n1"))
 	if err := call(t, client(t, s.addr, d.DialOptions(peer.ProtoMesh, "c1"))); err != nil {
-		t.Errorf("among nodes: %v", err)
+		t.Errorf("call between nodes failed: %v", err)
 	}
 
 	adminKey := newKey()
@@ -99,6 +102,7 @@ func TestWithCertificatesOfTheMeshAuthority(t *testing.T) {
 		ExpiresAt: leaf.NotAfter}
 	m.mu.Unlock()
 	m.publish()
+
 	for name, root := range map[string]keyring.Authority{"retired root": first, "new root": second} {
 		roots := x509.NewCertPool()
 		roots.AddCert(root.Certificate)
@@ -107,13 +111,14 @@ func TestWithCertificatesOfTheMeshAuthority(t *testing.T) {
 			Certificates: []tls.Certificate{{Certificate: [][]byte{leaf.Raw}, PrivateKey: adminKey}},
 		})
 		if err := call(t, client(t, s.addr, []grpc.DialOption{grpc.WithTransportCredentials(plain)})); err != nil {
-			t.Errorf("plain gRPC with the %s: %v", name, err)
+			t.Errorf("call by a plain gRPC client that trusts the %s failed: %v", name, err)
 		}
+
 		bundle := peer.Bundle{Roots: roots, TrustDomain: trustDomain}
 		ours := credentials.NewTLS(bundle.ClientTLS(&tls.Certificate{Certificate: [][]byte{leaf.Raw},
 			PrivateKey: adminKey}))
 		if err := call(t, client(t, s.addr, []grpc.DialOption{grpc.WithTransportCredentials(ours)})); err != nil {
-			t.Errorf("our command line with the %s: %v", name, err)
+			t.Errorf("call with the CLI's TLS configuration that trusts the %s failed: %v", name, err)
 		}
 	}
 }

@@ -14,6 +14,7 @@ func TestEntranceConnectionsEvictOnlyEachOther(t *testing.T) {
 	m := newMesh(t)
 	p := m.port(m.node("ctl", keyring.RoleControl), func(c *peer.Config) { c.MaxAnonymous = 1 },
 		map[string]peer.Policy{peer.ProtoJoin: peer.Nobody})
+
 	via := func(ctx context.Context, _ peer.Destination) (net.Conn, error) {
 		l, err := net.Listen("tcp", "127.0.0.1:0")
 		if err != nil {
@@ -27,17 +28,19 @@ func TestEntranceConnectionsEvictOnlyEachOther(t *testing.T) {
 		}()
 		return net.Dial("tcp", l.Addr().String())
 	}
+
 	var conns []*peer.Conn
 	for _, via := range []peer.Via{nil, via, via} {
 		c, err := peer.Pinned{Pin: m.pin(), Via: via}.Dial(t.Context(), p.addr)
-		if err != nil || echoes(c) != nil {
-			t.Fatal("no connection: ", err)
+		if err != nil || checkEcho(c) != nil {
+			t.Fatalf("dial or echo failed: %v", err)
 		}
 		defer c.Close()
 		conns = append(conns, c)
 	}
-	ended(t, conns[1])
-	if err := echoes(conns[0]); err != nil {
-		t.Errorf("the direct connection: %v", err)
+
+	waitForClose(t, conns[1])
+	if err := checkEcho(conns[0]); err != nil {
+		t.Errorf("the direct connection failed, want it not evicted by entrance connections: %v", err)
 	}
 }

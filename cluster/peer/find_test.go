@@ -12,15 +12,15 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// places is a network in which a test says who is where.
-type places struct {
+// fakeNetwork is a network in which the test decides which port listens at which address.
+type fakeNetwork struct {
 	mu     sync.Mutex
-	at     map[string]*port    // who listens at an address; nil: packets to it get lost
-	names  map[string][]string // what the resolver says
+	at     map[string]*port    // listener by address; a nil port drops all packets
+	names  map[string][]string // DNS records, by host name
 	dialed []string
 }
 
-func (p *places) dial(ctx context.Context, network, addr string) (net.Conn, error) {
+func (p *fakeNetwork) dial(ctx context.Context, network, addr string) (net.Conn, error) {
 	p.mu.Lock()
 	p.dialed = append(p.dialed, addr)
 	there, known := p.at[addr]
@@ -35,14 +35,14 @@ func (p *places) dial(ctx context.Context, network, addr string) (net.Conn, erro
 	return new(net.Dialer).DialContext(ctx, network, there.addr)
 }
 
-func (p *places) lookup(_ context.Context, host string) ([]string, error) {
+func (p *fakeNetwork) lookup(_ context.Context, host string) ([]string, error) {
 	if ips := p.names[host]; ips != nil {
 		return ips, nil
 	}
 	return nil, &net.DNSError{Err: "no such host", Name: host, IsNotFound: true}
 }
 
-func TestANodeThatMovedIsFound(t *testing.T) {
+func TestDialerFindsNodeAfterAddressChange(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	cert := m.node("c1", keyring.RoleControl)
@@ -52,12 +52,13 @@ func TestANodeThatMovedIsFound(t *testing.T) {
 	stolen := m.port(m.node("p1", keyring.RoleProxy), nil, serves)
 	gone := m.port(m.node("c4", keyring.RoleControl), nil, serves)
 	m.setState("c4", keyring.NodeRevoked)
+
 	for name, tc := range map[string]struct {
-		node      string // default c2
+		node      string // defaults to c2
 		at        map[string]*port
 		names     map[string][]string
 		addresses []string
-		want      fault.Kind // 0: it is found
+		want      fault.Kind // 0 if the node is found
 	}{
 		"nobody is at its old address": {at: map[string]*port{"10.0.0.9:7443": moved},
 			addresses: []string{"10.0.0.9:7443"}},
@@ -82,7 +83,7 @@ func TestANodeThatMovedIsFound(t *testing.T) {
 			if tc.node == "" {
 				tc.node = "c2"
 			}
-			net := &places{at: tc.at, names: tc.names}
+			net := &fakeNetwork{at: tc.at, names: tc.names}
 			d, err := peer.NewDialer(peer.DialConfig{
 				Identity: identity(t, cert), Trust: m, Timeout: patience, NetDial: net.dial, LookupHost: net.lookup,
 				Addresses: func(string) []string { return tc.addresses },
@@ -90,22 +91,25 @@ func TestANodeThatMovedIsFound(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			err = try(t, d, peer.ProtoRaft, tc.node, "10.0.0.2:7443")
+
+			err = dialAndEcho(t, d, peer.ProtoRaft, tc.node, "10.0.0.2:7443")
 			if tc.want == 0 && err != nil || tc.want != 0 && !fault.Is(err, tc.want) {
-				t.Errorf("%v, want %v", err, tc.want)
+				t.Errorf("dial: got error %v, want kind %v", err, tc.want)
 			}
 		})
 	}
 }
 
-// Who starts knows only old addresses. Gossip tells the new ones while the dial still waits for an answer.
-func TestANodeIsFoundWhenItsAddressBecomesKnown(t *testing.T) {
+// A starting node knows only old addresses. Gossip provides the new ones while the dial still waits for a
+// response.
+func TestPendingDialUsesNewlyLearnedAddress(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	cert := m.node("c1", keyring.RoleControl)
 	serves := map[string]peer.Policy{peer.ProtoRaft: peer.ControlNode}
 	moved := m.port(m.node("c2", keyring.RoleControl), nil, serves)
-	net := &places{at: map[string]*port{"10.0.0.2:7443": nil, "10.0.0.9:7443": moved}}
+	net := &fakeNetwork{at: map[string]*port{"10.0.0.2:7443": nil, "10.0.0.9:7443": moved}}
+
 	var searches atomic.Int64
 	d, err := peer.NewDialer(peer.DialConfig{
 		Identity: identity(t, cert), Trust: m, Timeout: patience, NetDial: net.dial,
@@ -119,18 +123,20 @@ func TestANodeIsFoundWhenItsAddressBecomesKnown(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := try(t, d, peer.ProtoRaft, "c2", "10.0.0.2:7443"); err != nil {
-		t.Error(err)
+
+	if err := dialAndEcho(t, d, peer.ProtoRaft, "c2", "10.0.0.2:7443"); err != nil {
+		t.Errorf("dial failed, want it to reach the node at its new address: %v", err)
 	}
 }
 
-// A node that is down is asked for again and again: its absence must not become a load for all others.
+// A node that is down is dialed repeatedly. The searches for it must not put load on all other nodes.
 func TestSearchForDownNodeIsRateLimited(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	cert := m.node("c1", keyring.RoleControl)
 	m.node("c2", keyring.RoleControl)
-	net := &places{}
+
+	net := &fakeNetwork{}
 	d, err := peer.NewDialer(peer.DialConfig{
 		Identity: identity(t, cert), Trust: m, Timeout: patience, NetDial: net.dial,
 		Addresses: func(string) []string { return []string{"10.0.0.9:7443"} },
@@ -138,26 +144,28 @@ func TestSearchForDownNodeIsRateLimited(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	const dials = 1000
 	for range dials {
-		if err := try(t, d, peer.ProtoRaft, "c2", "10.0.0.2:7443"); !fault.Is(err, fault.Unavailable) {
-			t.Fatal(err)
+		if err := dialAndEcho(t, d, peer.ProtoRaft, "c2", "10.0.0.2:7443"); !fault.Is(err, fault.Unavailable) {
+			t.Fatalf("dial of the down node: got error %v, want Unavailable", err)
 		}
 	}
 	if searches := len(net.dialed) - dials; searches < 1 || searches > dials/4 {
-		t.Errorf("%d searches in %d dials", searches, dials)
+		t.Errorf("%d searches in %d dials, want at least one and at most one per four dials", searches, dials)
 	}
 }
 
-// One connection has found the node: the next need no search, though their callers know the old address
-// alone.
+// Once one dial has found the node, later dials need no search, even though their callers know only the old
+// address.
 func TestDiscoveredAddressIsCachedUntilNodeLeaves(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	cert := m.node("c1", keyring.RoleControl)
 	moved := m.port(m.node("c2", keyring.RoleControl), nil,
 		map[string]peer.Policy{peer.ProtoRaft: peer.ControlNode})
-	net := &places{at: map[string]*port{"10.0.0.2:7443": nil, "10.0.0.9:7443": moved}}
+	net := &fakeNetwork{at: map[string]*port{"10.0.0.2:7443": nil, "10.0.0.9:7443": moved}}
+
 	var known atomic.Value
 	known.Store([]string{"10.0.0.9:7443"})
 	d, err := peer.NewDialer(peer.DialConfig{
@@ -167,19 +175,20 @@ func TestDiscoveredAddressIsCachedUntilNodeLeaves(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for range 3 {
-		if err := try(t, d, peer.ProtoRaft, "c2", "10.0.0.2:7443"); err != nil {
+		if err := dialAndEcho(t, d, peer.ProtoRaft, "c2", "10.0.0.2:7443"); err != nil {
 			t.Fatal(err)
 		}
 		known.Store([]string(nil))
 		d.Recheck()
 	}
 
-	// No node comes back after it has left. This one does, to show that its place was forgotten.
+	// A real node never returns after it has left. This one does, to show that its cached address was dropped.
 	m.setState("c2", keyring.NodeLeft)
 	d.Recheck()
 	m.setState("c2", keyring.NodeActive)
-	if err := try(t, d, peer.ProtoRaft, "c2", "10.0.0.3:7443"); !fault.Is(err, fault.Unavailable) {
-		t.Errorf("after it had left: %v", err)
+	if err := dialAndEcho(t, d, peer.ProtoRaft, "c2", "10.0.0.3:7443"); !fault.Is(err, fault.Unavailable) {
+		t.Errorf("dial after the node had left: got error %v, want Unavailable", err)
 	}
 }

@@ -23,8 +23,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// service is a grpc.Server on a port's protocols, which notes who called and what the connection's exporter
-// yields.
+// service is a gRPC server on some of a port's protocols. It records the identity of the last caller.
 type service struct {
 	*port
 	caller atomic.Pointer[peer.Info]
@@ -41,6 +40,7 @@ func (m *mesh) service(id string, protos map[string]peer.Policy) *service {
 		s.caller.Store(&info)
 		return nil
 	}
+
 	server := grpc.NewServer(grpc.Creds(peer.ServerCredentials()),
 		grpc.UnaryInterceptor(func(ctx context.Context, req any, _ *grpc.UnaryServerInfo,
 			next grpc.UnaryHandler) (any, error) {
@@ -57,6 +57,7 @@ func (m *mesh) service(id string, protos map[string]peer.Policy) *service {
 			return next(srv, ss)
 		}))
 	healthv1.RegisterHealthServer(server, health.NewServer())
+
 	for name, policy := range protos {
 		l, err := s.Listen(name, policy)
 		if err != nil {
@@ -86,23 +87,25 @@ func call(t *testing.T, c healthv1.HealthClient, options ...grpc.CallOption) err
 	return err
 }
 
-func TestRPCAmongNodes(t *testing.T) {
+func TestRPCBetweenNodesEnforcesQuarantine(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	s := m.service("c1", map[string]peer.Policy{peer.ProtoMesh: peer.AnyNode})
 	d := m.dialer(m.node("n1", keyring.RoleProxy))
 	c := client(t, s.addr, d.DialOptions(peer.ProtoMesh, "c1"))
+
 	var answered grpcpeer.Peer
 	if err := call(t, c, grpc.Peer(&answered)); err != nil {
 		t.Fatal(err)
 	}
 	if got := s.caller.Load().Name(); got != "node/n1" {
-		t.Errorf("the server saw %s", got)
+		t.Errorf("caller seen by the server = %s, want node/n1", got)
 	}
 	server, err := answered.AuthInfo.(peer.AuthInfo).Conn.Peer()
 	if err != nil || server.Name() != "node/c1" {
-		t.Errorf("the client saw %s, %v", server.Name(), err)
+		t.Errorf("server seen by the client = %s, error %v; want node/c1", server.Name(), err)
 	}
+
 	stream, err := c.Watch(t.Context(), &healthv1.HealthCheckRequest{})
 	if err != nil {
 		t.Fatal(err)
@@ -111,24 +114,26 @@ func TestRPCAmongNodes(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	// Quarantined: the next call is refused by the view alone, and Recheck ends the stream that is open.
+	// Once the node is quarantined, the updated view is enough to refuse the next call, and Recheck closes the
+	// open stream.
 	m.setState("n1", keyring.NodeQuarantined)
 	if err := call(t, c); status.Code(err) != codes.PermissionDenied {
-		t.Errorf("a call by a quarantined node: %v", err)
+		t.Errorf("call by a quarantined node: got error %v, want PermissionDenied", err)
 	}
 	s.Recheck()
 	if _, err := stream.Recv(); status.Code(err) != codes.Unavailable {
-		t.Errorf("the open stream of a quarantined node: %v", err)
+		t.Errorf("open stream of a quarantined node: got error %v, want Unavailable", err)
 	}
+
 	m.setState("n1", keyring.NodeActive)
-	waittest.Eventually(t, "the node to call again", func() bool { return call(t, c) == nil })
+	waittest.Eventually(t, "the released node can make calls again", func() bool { return call(t, c) == nil })
 }
 
-func TestRPCByAnAdministratorWithPlainTLS(t *testing.T) {
+func TestAdminProtocolAcceptsAdminsButNotNodes(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	s := m.service("c1", map[string]peer.Policy{peer.ProtoAdmin: peer.Admin})
-	cert := m.admin("a1", "ana", soon())
+	cert := m.admin("a1", "ana", inOneHour())
 	bundle := peer.Bundle{Roots: m.roots(), TrustDomain: trustDomain}
 
 	d, err := peer.NewDialer(peer.DialConfig{Timeout: patience, Identity: identity(t, cert),
@@ -137,18 +142,20 @@ func TestRPCByAnAdministratorWithPlainTLS(t *testing.T) {
 		t.Fatal(err)
 	}
 	if err := call(t, client(t, s.addr, d.DialOptions(peer.ProtoAdmin, ""))); err != nil {
-		t.Fatalf("our client: %v", err)
+		t.Fatalf("call through peer.Dialer failed: %v", err)
 	}
 	if got := s.caller.Load().Name(); got != "admin/a1" {
-		t.Errorf("the server saw %s", got)
+		t.Errorf("caller seen by the server = %s, want admin/a1", got)
 	}
-	plain := credentials.NewTLS(bundle.ClientTLS(cert)) // what grpcurl does
+
+	plain := credentials.NewTLS(bundle.ClientTLS(cert)) // connects as grpcurl does
 	if err := call(t, client(t, s.addr, []grpc.DialOption{grpc.WithTransportCredentials(plain)})); err != nil {
-		t.Fatalf("a plain gRPC client: %v", err)
+		t.Fatalf("call by a plain gRPC client failed: %v", err)
 	}
+
 	node := client(t, s.addr, m.dialer(m.node("n1", keyring.RoleProxy)).DialOptions(peer.ProtoAdmin, "c1"))
 	if err := call(t, node); status.Code(err) != codes.Unavailable {
-		t.Errorf("a node on the administrators' protocol: %v", err)
+		t.Errorf("call by a node on the admin protocol: got error %v, want Unavailable", err)
 	}
 }
 
@@ -160,16 +167,18 @@ func TestJoinerIsAnonymous(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	c := client(t, s.addr, conn.DialOptions())
 	if err := call(t, c); err != nil {
 		t.Fatal(err)
 	}
 	if got := s.caller.Load(); got.Name() != "anonymous" || got.RemoteAddr == nil {
-		t.Errorf("the server saw %+v", got)
+		t.Errorf("caller seen by the server = %+v, want anonymous with a remote address", got)
 	}
+
 	conn.Close()
 	if err := call(t, c); status.Code(err) != codes.Unavailable {
-		t.Errorf("a call after the connection is over: %v", err)
+		t.Errorf("call after the connection was closed: got error %v, want Unavailable", err)
 	}
 }
 
@@ -178,29 +187,30 @@ func TestJoinerTrustsOnlyPinnedRoot(t *testing.T) {
 	m, other := newMesh(t), newMesh(t)
 	key := m.node("c1", keyring.RoleControl).PrivateKey.(ed25519.PrivateKey)
 	join := map[string]peer.Policy{peer.ProtoJoin: peer.Nobody}
-	forged := other.issue(newKey(), "/control/r1/c1", soon())
-	forged.Certificate = append(forged.Certificate, m.ca.Raw) // the pinned root is there, but did not sign
-	bare := m.issue(key, "/control/r1/c1", soon())
+	forged := other.issue(newKey(), "/control/r1/c1", inOneHour())
+	forged.Certificate = append(forged.Certificate, m.ca.Raw) // the chain includes the pinned root, which did not sign the leaf
+	bare := m.issue(key, "/control/r1/c1", inOneHour())
 	bare.Certificate = bare.Certificate[:1]
-	long := m.issue(key, "/control/r1/c1", soon())
+	long := m.issue(key, "/control/r1/c1", inOneHour())
 	for range 8 {
 		long.Certificate = append(long.Certificate, m.ca.Raw)
 	}
+
 	for name, tc := range map[string]struct {
 		server *port
 		want   fault.Kind
 	}{
-		"plain node":    {m.port(m.issue(key, "/node/r1/c1", soon()), nil, join), fault.Unauthenticated},
-		"administrator": {m.port(m.issue(key, "/admin/c1", soon()), nil, join), fault.Unauthenticated},
+		"plain node":    {m.port(m.issue(key, "/node/r1/c1", inOneHour()), nil, join), fault.Unauthenticated},
+		"administrator": {m.port(m.issue(key, "/admin/c1", inOneHour()), nil, join), fault.Unauthenticated},
 		"expired": {m.port(m.issue(key, "/control/r1/c1", time.Now().Add(-72*time.Hour)),
 			nil, join), fault.Unauthenticated},
-		"another mesh": {m.port(other.issue(newKey(), "/control/r1/c1", soon()), nil, join),
+		"another mesh": {m.port(other.issue(newKey(), "/control/r1/c1", inOneHour()), nil, join),
 			fault.Unauthenticated},
 		"root that signed nothing": {m.port(forged, nil, join), fault.Unauthenticated},
 		"root not sent":            {m.port(bare, nil, join), fault.Unauthenticated},
-		"no SPIFFE ID":             {m.port(m.issue(key, "", soon()), nil, join), fault.Unauthenticated},
+		"no SPIFFE ID":             {m.port(m.issue(key, "", inOneHour()), nil, join), fault.Unauthenticated},
 		"too long a chain":         {m.port(long, nil, join), fault.Unauthenticated},
-		"no join there":            {m.port(m.issue(key, "/control/r1/c1", soon()), nil, nil), fault.Unavailable},
+		"no join there":            {m.port(m.issue(key, "/control/r1/c1", inOneHour()), nil, nil), fault.Unavailable},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -209,13 +219,13 @@ func TestJoinerTrustsOnlyPinnedRoot(t *testing.T) {
 				c.Close()
 			}
 			if !fault.Is(err, tc.want) {
-				t.Fatalf("%v, want %v", err, tc.want)
+				t.Fatalf("Dial: got error %v, want %v", err, tc.want)
 			}
 		})
 	}
 }
 
-func TestABundleVerifiesByChainUntilThereIsAView(t *testing.T) {
+func TestDialerWithoutViewVerifiesServerAgainstBundle(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	mesh := map[string]peer.Policy{peer.ProtoMesh: peer.AnyNode}
@@ -223,6 +233,7 @@ func TestABundleVerifiesByChainUntilThereIsAView(t *testing.T) {
 	key := control.PrivateKey.(ed25519.PrivateKey)
 	plain := m.node("n2", keyring.RoleProxy)
 	client := m.node("n1", keyring.RoleProxy)
+
 	for name, tc := range map[string]struct {
 		server *port
 		bundle peer.Bundle
@@ -259,15 +270,16 @@ func TestABundleVerifiesByChainUntilThereIsAView(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			err = try(t, d, peer.ProtoMesh, tc.node, tc.server.addr)
+
+			err = dialAndEcho(t, d, peer.ProtoMesh, tc.node, tc.server.addr)
 			if tc.ok && err != nil || !tc.ok && !fault.Is(err, tc.want) {
-				t.Fatalf("%v, want %v", err, tc.want)
+				t.Fatalf("dial: got error %v, want success = %v or else kind %v", err, tc.ok, tc.want)
 			}
 		})
 	}
 }
 
-func TestRaftStream(t *testing.T) {
+func TestRaftStreamDialsAndAuthenticatesPeers(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	raft := func(id string) (*peer.Stream, string) {
@@ -279,15 +291,18 @@ func TestRaftStream(t *testing.T) {
 		}
 		return peer.NewStream(l, m.dialer(cert), peer.ProtoRaft, ""), p.addr
 	}
-	var _ interface { // what raftstore asks for
+
+	var _ interface { // the interface that raftstore requires
 		net.Listener
 		Dial(id, addr string, timeout time.Duration) (net.Conn, error)
 	} = (*peer.Stream)(nil)
+
 	a, addr := raft("c1")
 	b, other := raft("c2")
 	if a.Addr().String() != addr {
-		t.Errorf("address %s, want %s", a.Addr(), addr)
+		t.Errorf("Addr() = %s, want %s", a.Addr(), addr)
 	}
+
 	out, err := a.Dial("c2", other, patience)
 	if err != nil {
 		t.Fatal(err)
@@ -297,20 +312,22 @@ func TestRaftStream(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	own, err := peer.Of(in)
 	if err != nil {
 		t.Fatal(err)
 	}
 	if info, err := own.Peer(); err != nil || info.Name() != "node/c1" {
-		t.Errorf("accepted %s, %v", info.Name(), err)
+		t.Errorf("accepted peer = %s, error %v; want node/c1", info.Name(), err)
 	}
+
 	if _, err := a.Dial("c1", other, patience); !fault.Is(err, fault.Unauthenticated) {
-		t.Errorf("another member answers where c1 was meant: %v", err)
+		t.Errorf("Dial of c1 at the address of c2: got error %v, want Unauthenticated", err)
 	}
 	if _, err := a.Dial("c2", other, 0); !fault.Is(err, fault.Invalid) {
-		t.Errorf("dial without time: %v", err)
+		t.Errorf("Dial with a zero timeout: got error %v, want Invalid", err)
 	}
 	if _, err := a.Dial("c3", "127.0.0.1:1", patience); !fault.Is(err, fault.Unavailable) {
-		t.Errorf("dial of nobody: %v", err)
+		t.Errorf("Dial of an address without a listener: got error %v, want Unavailable", err)
 	}
 }

@@ -25,10 +25,10 @@ import (
 
 const (
 	trustDomain = "mesh.test"
-	patience    = 2 * time.Minute // bounds every wait; a test that works never reaches it
+	patience    = 2 * time.Minute // timeout for every wait; a passing test never reaches it
 )
 
-// mesh is a CA, the records, and the view that all parties of a test share.
+// mesh holds a CA, the node and admin records, and the view that all parties in a test share.
 type mesh struct {
 	t      testing.TB
 	caKey  ed25519.PrivateKey
@@ -50,6 +50,7 @@ func newMesh(t testing.TB) *mesh {
 		KeyUsage: x509.KeyUsageCertSign,
 		URIs:     []*url.URL{{Scheme: "spiffe", Host: trustDomain}},
 	}
+
 	der, err := x509.CreateCertificate(rand.Reader, template, template, m.caKey.Public(), m.caKey)
 	if err != nil {
 		t.Fatal(err)
@@ -63,10 +64,10 @@ func newMesh(t testing.TB) *mesh {
 
 func (m *mesh) Snapshot() *keyring.Snapshot { return m.view.Load() }
 
-// office is the --cidr of the key with this name.
+// office is the source network (--cidr) of the provisioning key named "office".
 var office = netip.MustParsePrefix("192.0.2.0/24")
 
-// publish makes the records the current view.
+// publish replaces the view with a snapshot of the current records.
 func (m *mesh) publish() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -75,6 +76,7 @@ func (m *mesh) publish() {
 		Nodes: map[string]*keyring.Node{}, Admins: map[string]*keyring.Admin{},
 		Keys: map[string]*keyring.Key{"office": {ID: "office", SourceCIDRs: []netip.Prefix{office}}},
 	}
+
 	for id, n := range m.nodes {
 		copied := *n
 		c.Nodes[id] = &copied
@@ -98,7 +100,7 @@ func newKey() ed25519.PrivateKey {
 	return key
 }
 
-// issue signs a certificate for key with the SPIFFE path, valid until.
+// issue signs a certificate for key with the given SPIFFE path and expiry time.
 func (m *mesh) issue(key ed25519.PrivateKey, path string, until time.Time) *tls.Certificate {
 	m.t.Helper()
 	template := &x509.Certificate{
@@ -110,6 +112,7 @@ func (m *mesh) issue(key ed25519.PrivateKey, path string, until time.Time) *tls.
 	if path != "" {
 		template.URIs = []*url.URL{{Scheme: "spiffe", Host: trustDomain, Path: path}}
 	}
+
 	der, err := x509.CreateCertificate(rand.Reader, template, m.ca, key.Public(), m.caKey)
 	if err != nil {
 		m.t.Fatal(err)
@@ -117,9 +120,9 @@ func (m *mesh) issue(key ed25519.PrivateKey, path string, until time.Time) *tls.
 	return &tls.Certificate{Certificate: [][]byte{der, m.ca.Raw}, PrivateKey: key}
 }
 
-func soon() time.Time { return time.Now().Add(time.Hour) }
+func inOneHour() time.Time { return time.Now().Add(time.Hour) }
 
-// node enrols a node of region r1 and returns its certificate.
+// node enrolls a node in region r1 and returns its certificate.
 func (m *mesh) node(id string, roles ...keyring.Role) *tls.Certificate {
 	m.t.Helper()
 	key := newKey()
@@ -129,11 +132,12 @@ func (m *mesh) node(id string, roles ...keyring.Role) *tls.Certificate {
 	if n.HasRole(keyring.RoleControl) {
 		kind = "control"
 	}
+
 	m.mu.Lock()
 	m.nodes[id] = n
 	m.mu.Unlock()
 	m.publish()
-	return m.issue(key, "/"+kind+"/r1/"+id, soon())
+	return m.issue(key, "/"+kind+"/r1/"+id, inOneHour())
 }
 
 func (m *mesh) admin(id, name string, expires time.Time) *tls.Certificate {
@@ -144,7 +148,7 @@ func (m *mesh) admin(id, name string, expires time.Time) *tls.Certificate {
 		ExpiresAt: expires}
 	m.mu.Unlock()
 	m.publish()
-	return m.issue(key, "/admin/"+name, soon())
+	return m.issue(key, "/admin/"+name, inOneHour())
 }
 
 func (m *mesh) pin() [32]byte { return keyring.Pin(m.ca) }
@@ -181,7 +185,8 @@ func (m *mesh) port(cert *tls.Certificate, change func(*peer.Config), protos map
 	if err != nil {
 		m.t.Fatal(err)
 	}
-	// A loaded machine takes its time over a handshake, and between two calls.
+
+	// Use long timeouts, because handshakes and the gaps between calls can be slow on a loaded machine.
 	config := peer.Config{Listener: l, Identity: identity(m.t, cert), Trust: m, HandshakeTimeout: patience,
 		AnonymousLifetime: time.Hour}
 	if change != nil {
@@ -191,6 +196,7 @@ func (m *mesh) port(cert *tls.Certificate, change func(*peer.Config), protos map
 	if err != nil {
 		m.t.Fatal(err)
 	}
+
 	out := &port{Port: p, addr: l.Addr().String(), identity: config.Identity,
 		accepted: make(chan *peer.Conn, 1024)}
 	for name, policy := range protos {
@@ -226,7 +232,7 @@ func (m *mesh) run(f func(context.Context) error) {
 	m.t.Cleanup(func() {
 		cancel()
 		if err := <-done; err != nil {
-			m.t.Errorf("run: %v", err)
+			m.t.Errorf("Run returned an unexpected error: %v", err)
 		}
 	})
 }
@@ -240,9 +246,9 @@ func (m *mesh) dialer(cert *tls.Certificate) *peer.Dialer {
 	return d
 }
 
-// echoes reports whether the connection is admitted by both ends: TLS 1.3 tells a client of a refusal with
-// the first read.
-func echoes(c net.Conn) error {
+// checkEcho returns nil if both ends admit the connection. It has to read, because with TLS 1.3 a client
+// learns of a refusal only on its first read.
+func checkEcho(c net.Conn) error {
 	_ = c.SetDeadline(time.Now().Add(patience))
 	if _, err := c.Write([]byte("ping")); err != nil {
 		return err
@@ -257,24 +263,24 @@ func echoes(c net.Conn) error {
 	return nil
 }
 
-// try dials and echoes.
-func try(t *testing.T, d *peer.Dialer, proto, node, addr string) error {
+// dialAndEcho dials the node and checks that the connection echoes.
+func dialAndEcho(t *testing.T, d *peer.Dialer, proto, node, addr string) error {
 	t.Helper()
 	c, err := d.Dial(t.Context(), proto, node, addr)
 	if err != nil {
 		return err
 	}
 	defer c.Close()
-	return echoes(c)
+	return checkEcho(c)
 }
 
-// ended waits until the other end has ended c.
-func ended(t *testing.T, c net.Conn) {
+// waitForClose waits until the other end has closed c.
+func waitForClose(t *testing.T, c net.Conn) {
 	t.Helper()
 	_ = c.SetReadDeadline(time.Now().Add(patience))
 	_, err := c.Read(make([]byte, 1))
 	var timeout net.Error
 	if err == nil || errors.As(err, &timeout) && timeout.Timeout() {
-		t.Fatalf("the connection is still open: %v", err)
+		t.Fatalf("the connection is still open (read error: %v), want it closed by the peer", err)
 	}
 }

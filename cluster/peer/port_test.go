@@ -26,7 +26,7 @@ var allProtos = map[string]peer.Policy{
 func TestAdmissionByProtocolAndPeer(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
-	now := time.Now() // and no later: how far a clock may be off is among what is tested
+	now := time.Now() // freeze the server's clock, because the test covers the tolerance for clock skew
 	server := m.port(m.node("c1", keyring.RoleControl),
 		func(c *peer.Config) { c.Clock = func() time.Time { return now } }, allProtos)
 
@@ -47,20 +47,20 @@ func TestAdmissionByProtocolAndPeer(t *testing.T) {
 	}
 	private := m.node("n2", keyring.RoleProxy)
 	m.nodes["n2"].Private = true
-	revokedAdmin := m.admin("a2", "bob", soon())
+	revokedAdmin := m.admin("a2", "bob", inOneHour())
 	m.admins["a2"].RevokedAt = time.Now()
 	m.publish()
 
 	for name, tc := range map[string]struct {
 		cert  *tls.Certificate
-		wants string // the protocols that admit it, space-separated
+		wants string // the protocols that admit this peer, separated by spaces
 	}{
 		"control node": {m.node("c2", keyring.RoleControl),
 			"iapmesh-join/1 iapmesh-raft/1 iapmesh-mesh/1 known"},
 		"proxy": {m.node("n1", keyring.RoleProxy),
 			"iapmesh-join/1 iapmesh-mesh/1 known proxies"},
 		"private proxy":          {private, "iapmesh-join/1 iapmesh-mesh/1 known"},
-		"administrator":          {m.admin("a1", "ana", soon()), "iapmesh-join/1 h2"},
+		"administrator":          {m.admin("a1", "ana", inOneHour()), "iapmesh-join/1 h2"},
 		"no certificate":         {nil, "iapmesh-join/1"},
 		"revoked administrator":  {revokedAdmin, "iapmesh-join/1"},
 		"expired administrator":  {m.admin("a3", "eve", now.Add(-2*time.Minute)), "iapmesh-join/1"},
@@ -72,30 +72,30 @@ func TestAdmissionByProtocolAndPeer(t *testing.T) {
 		"quarantined":              {inState("s3", keyring.NodeQuarantined), "iapmesh-join/1 known"},
 		"revoked":                  {inState("s4", keyring.NodeRevoked), "iapmesh-join/1 known"},
 		"left":                     {inState("s5", keyring.NodeLeft), "iapmesh-join/1 known"},
-		"chains but has no record": {m.issue(stranger, "/control/r1/c1", soon()), "iapmesh-join/1"},
-		"plain node, control's ID": {m.issue(plainKey, "/control/r1/c1", soon()), "iapmesh-join/1"},
-		"plain node, control's kind": {m.issue(plainKey, "/control/r1/n9", soon()),
+		"chains but has no record": {m.issue(stranger, "/control/r1/c1", inOneHour()), "iapmesh-join/1"},
+		"plain node, control's ID": {m.issue(plainKey, "/control/r1/c1", inOneHour()), "iapmesh-join/1"},
+		"plain node, control's kind": {m.issue(plainKey, "/control/r1/n9", inOneHour()),
 			"iapmesh-join/1 iapmesh-mesh/1 known proxies"},
-		"another node's ID":  {m.issue(plainKey, "/node/r1/n1", soon()), "iapmesh-join/1"},
-		"administrator's ID": {m.issue(plainKey, "/admin/ana", soon()), "iapmesh-join/1"},
-		"no SPIFFE ID":       {m.issue(plainKey, "", soon()), "iapmesh-join/1"},
-		"longer SPIFFE path": {m.issue(plainKey, "/node/r1/n9/x", soon()), "iapmesh-join/1"},
+		"another node's ID":  {m.issue(plainKey, "/node/r1/n1", inOneHour()), "iapmesh-join/1"},
+		"administrator's ID": {m.issue(plainKey, "/admin/ana", inOneHour()), "iapmesh-join/1"},
+		"no SPIFFE ID":       {m.issue(plainKey, "", inOneHour()), "iapmesh-join/1"},
+		"longer SPIFFE path": {m.issue(plainKey, "/node/r1/n9/x", inOneHour()), "iapmesh-join/1"},
 		"expired, by record": {m.issue(plainKey, "/node/r1/n9", time.Now().Add(-72*time.Hour)),
 			"iapmesh-join/1 iapmesh-mesh/1 known proxies"},
-		"other CA, key on record": {foreign.issue(foreignKey, "/node/r1/n8", soon()),
+		"other CA, key on record": {foreign.issue(foreignKey, "/node/r1/n8", inOneHour()),
 			"iapmesh-join/1 iapmesh-mesh/1 known"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			d := m.dialer(tc.cert)
 			for proto := range allProtos {
-				err := try(t, d, proto, "c1", server.addr)
+				err := dialAndEcho(t, d, proto, "c1", server.addr)
 				admitted := strings.Contains(" "+tc.wants+" ", " "+proto+" ")
 				if admitted && err != nil {
-					t.Errorf("%s: refused: %v", proto, err)
+					t.Errorf("protocol %s refused the peer, want it admitted: %v", proto, err)
 				}
 				if !admitted && err == nil {
-					t.Errorf("%s: admitted", proto)
+					t.Errorf("protocol %s admitted the peer, want it refused", proto)
 				}
 			}
 		})
@@ -110,7 +110,7 @@ func TestServerIsVerifiedAgainstNodeRecord(t *testing.T) {
 		peer.ProtoProxy: peer.AnyNode}
 	plain := m.port(m.node("n1", keyring.RoleProxy), nil, serves)
 	control := m.port(m.node("c2", keyring.RoleControl), nil, serves)
-	impostor := m.port(m.issue(newKey(), "/control/r1/c2", soon()),
+	impostor := m.port(m.issue(newKey(), "/control/r1/c2", inOneHour()),
 		nil, map[string]peer.Policy{peer.ProtoMesh: peer.AnyNode})
 	gone := m.port(m.node("c3", keyring.RoleControl), nil, map[string]peer.Policy{peer.ProtoMesh: peer.AnyNode})
 	m.setState("c3", keyring.NodeQuarantined)
@@ -139,12 +139,12 @@ func TestServerIsVerifiedAgainstNodeRecord(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			err := try(t, m.dialer(client), tc.proto, tc.node, tc.server.addr) // one that has found nobody yet
+			err := dialAndEcho(t, m.dialer(client), tc.proto, tc.node, tc.server.addr) // a new dialer, which has no cached addresses
 			if tc.ok && err != nil {
 				t.Fatal(err)
 			}
 			if !tc.ok && !fault.Is(err, tc.want) {
-				t.Fatalf("%v, want %v", err, tc.want)
+				t.Fatalf("dial: got error %v, want %v", err, tc.want)
 			}
 		})
 	}
@@ -154,6 +154,7 @@ func TestInvalidTLSHandshakesAreRefused(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	server := m.port(m.node("c1", keyring.RoleControl), nil, allProtos)
+
 	for name, tc := range map[string]struct {
 		config *tls.Config
 		want   string
@@ -170,13 +171,14 @@ func TestInvalidTLSHandshakesAreRefused(t *testing.T) {
 			c, err := tls.Dial("tcp", server.addr, tc.config)
 			if err == nil {
 				c.Close()
-				t.Fatalf("admitted as %q", c.ConnectionState().NegotiatedProtocol)
+				t.Fatalf("the handshake succeeded with protocol %q, want it refused", c.ConnectionState().NegotiatedProtocol)
 			}
 			if !strings.Contains(err.Error(), tc.want) {
-				t.Fatalf("%v, want %q", err, tc.want)
+				t.Fatalf("handshake: got error %v, want %q", err, tc.want)
 			}
 		})
 	}
+
 	t.Run("no tickets", func(t *testing.T) {
 		t.Parallel()
 		cache := tls.NewLRUClientSessionCache(8)
@@ -186,38 +188,39 @@ func TestInvalidTLSHandshakesAreRefused(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			if err := echoes(c); err != nil { // a ticket would have come by now
+			if err := checkEcho(c); err != nil { // any session ticket would have arrived by now
 				t.Fatal(err)
 			}
 			if c.ConnectionState().DidResume {
-				t.Fatal("a session was resumed")
+				t.Fatal("a TLS session was resumed, want session tickets disabled")
 			}
 			c.Close()
 		}
 	})
 }
 
-func TestRevokedWhileConnected(t *testing.T) {
+func TestRecheckClosesConnectionsOfRevokedPeers(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	server := m.port(m.node("c1", keyring.RoleControl), nil, allProtos)
 	victim := m.dialer(m.node("n1", keyring.RoleProxy))
 	other := m.dialer(m.node("n2", keyring.RoleProxy))
-	ana := m.dialer(m.admin("a1", "ana", soon()))
+	ana := m.dialer(m.admin("a1", "ana", inOneHour()))
 
 	cut, kept, admin := open(t, victim, peer.ProtoMesh, server), open(t, other, peer.ProtoMesh, server), open(t,
 		ana, peer.ProtoAdmin, server)
 
 	m.setState("n1", keyring.NodeRevoked)
 	server.Recheck()
-	ended(t, cut)
-	if err := echoes(kept); err != nil {
-		t.Fatalf("another node's connection: %v", err)
+	waitForClose(t, cut)
+	if err := checkEcho(kept); err != nil {
+		t.Fatalf("an unrelated node's connection failed, want it kept open: %v", err)
 	}
+
 	m.admins["a1"].RevokedAt = time.Now()
 	m.publish()
 	server.Recheck()
-	ended(t, admin)
+	waitForClose(t, admin)
 
 	m.setState("c1", keyring.NodeQuarantined)
 	other.Recheck()
@@ -225,11 +228,11 @@ func TestRevokedWhileConnected(t *testing.T) {
 		t.Error("the dialed connection to a quarantined server is still open")
 	}
 	if _, err := kept.Peer(); !fault.Is(err, fault.Denied) {
-		t.Errorf("peer of it: %v", err)
+		t.Errorf("Peer() of the connection to a quarantined server: got error %v, want Denied", err)
 	}
 }
 
-// open is a connection to c1 that works.
+// open returns a working connection to c1.
 func open(t *testing.T, d *peer.Dialer, proto string, server *port) *peer.Conn {
 	t.Helper()
 	c, err := d.Dial(t.Context(), proto, "c1", server.addr)
@@ -237,7 +240,7 @@ func open(t *testing.T, d *peer.Dialer, proto string, server *port) *peer.Conn {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { c.Close() })
-	if err := echoes(c); err != nil {
+	if err := checkEcho(c); err != nil {
 		t.Fatal(err)
 	}
 	return c
@@ -251,6 +254,7 @@ func TestStalledHandshakesDoNotBlockOthers(t *testing.T) {
 		c.Registerer = registry
 		c.MaxHandshakes, c.MaxHandshakesPerSource = 100, 50
 	}, allProtos)
+
 	for range 200 {
 		c, err := net.Dial("tcp", server.addr)
 		if err != nil {
@@ -258,12 +262,13 @@ func TestStalledHandshakesDoNotBlockOthers(t *testing.T) {
 		}
 		defer c.Close()
 	}
+
 	d := m.dialer(m.node("n1", keyring.RoleProxy))
-	if err := try(t, d, peer.ProtoMesh, "c1", server.addr); err != nil {
-		t.Fatalf("a real peer among 200 half-open connections: %v", err)
+	if err := dialAndEcho(t, d, peer.ProtoMesh, "c1", server.addr); err != nil {
+		t.Fatalf("a legitimate peer failed to connect among 200 half-open connections: %v", err)
 	}
 	if n := metric(t, registry, "iapmesh_peer_evicted_total"); n < 100 {
-		t.Errorf("%v handshakes were ended, want at least 100", n)
+		t.Errorf("evicted handshakes = %v, want at least 100", n)
 	}
 }
 
@@ -277,15 +282,15 @@ func TestConcurrentHandshakesDoNotEvictEachOther(t *testing.T) {
 	var nodes sync.WaitGroup
 	for range 40 {
 		nodes.Go(func() {
-			if err := try(t, d, peer.ProtoMesh, "", server.addr); err != nil {
-				t.Error(err)
+			if err := dialAndEcho(t, d, peer.ProtoMesh, "", server.addr); err != nil {
+				t.Errorf("concurrent dial failed: %v", err)
 			}
 		})
 	}
 	nodes.Wait()
 }
 
-func TestAStalledHandshakeTimesOut(t *testing.T) {
+func TestStalledHandshakeTimesOut(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	server := m.port(m.node("c1", keyring.RoleControl),
@@ -295,7 +300,7 @@ func TestAStalledHandshakeTimesOut(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer c.Close()
-	ended(t, c)
+	waitForClose(t, c)
 }
 
 func TestAnonymousConnectionsAreBounded(t *testing.T) {
@@ -303,6 +308,7 @@ func TestAnonymousConnectionsAreBounded(t *testing.T) {
 	m := newMesh(t)
 	server := m.port(m.node("c1", keyring.RoleControl), func(c *peer.Config) { c.MaxAnonymousPerSource = 2 },
 		allProtos)
+
 	joiner := peer.Pinned{Pin: m.pin()}
 	var conns []*peer.Conn
 	for range 3 {
@@ -311,14 +317,15 @@ func TestAnonymousConnectionsAreBounded(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer c.Close()
-		if err := echoes(c); err != nil {
+		if err := checkEcho(c); err != nil {
 			t.Fatal(err)
 		}
 		conns = append(conns, c)
 	}
-	ended(t, conns[0])
-	if err := echoes(conns[2]); err != nil {
-		t.Errorf("the newest: %v", err)
+
+	waitForClose(t, conns[0])
+	if err := checkEcho(conns[2]); err != nil {
+		t.Errorf("the newest anonymous connection failed, want only the oldest evicted: %v", err)
 	}
 
 	brief := m.port(m.node("c2", keyring.RoleControl),
@@ -328,11 +335,11 @@ func TestAnonymousConnectionsAreBounded(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer c.Close()
-	ended(t, c)
+	waitForClose(t, c)
 }
 
-// A node that is removed loses its connections like any other, and those that it makes then, for what it may
-// still say, are bounded as a stranger's.
+// A removed node loses its existing connections. It may open new ones for the few protocols that still
+// admit it, but they are limited like anonymous connections.
 func TestRemovedNodeIsTreatedAsAnonymous(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
@@ -341,17 +348,19 @@ func TestRemovedNodeIsTreatedAsAnonymous(t *testing.T) {
 	d := m.dialer(m.node("n1", keyring.RoleProxy))
 	dial := func() *peer.Conn { return open(t, d, "known", server) }
 	trusted := []*peer.Conn{dial(), dial()}
+
 	m.setState("n1", keyring.NodeRevoked)
 	server.Recheck()
 	for _, c := range trusted {
-		ended(t, c)
+		waitForClose(t, c)
 	}
+
 	first := dial()
 	second := dial()
-	ended(t, first)
+	waitForClose(t, first)
 	server.Recheck()
-	if err := echoes(second); err != nil {
-		t.Errorf("the newest: %v", err)
+	if err := checkEcho(second); err != nil {
+		t.Errorf("the removed node's newest connection failed, want only the older one evicted: %v", err)
 	}
 }
 
@@ -360,39 +369,44 @@ func TestVerifiedConnectionsAreBounded(t *testing.T) {
 	m := newMesh(t)
 	server := m.port(m.node("c1", keyring.RoleControl), func(c *peer.Config) { c.MaxConns = 1 }, allProtos)
 	d := m.dialer(m.node("n1", keyring.RoleProxy))
+
 	first, err := d.Dial(t.Context(), peer.ProtoMesh, "c1", server.addr)
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := echoes(first); err != nil {
+	if err := checkEcho(first); err != nil {
 		t.Fatal(err)
 	}
-	if err := try(t, d, peer.ProtoMesh, "c1", server.addr); err == nil {
-		t.Fatal("a second connection was admitted")
+
+	if err := dialAndEcho(t, d, peer.ProtoMesh, "c1", server.addr); err == nil {
+		t.Fatal("a second connection was admitted with MaxConns = 1, want it refused")
 	}
-	if err := try(t, d, "known", "c1", server.addr); err != nil {
-		t.Errorf("for another protocol: %v", err)
+	if err := dialAndEcho(t, d, "known", "c1", server.addr); err != nil {
+		t.Errorf("connection for another protocol failed, want a separate limit: %v", err)
 	}
-	if err := try(t, d, "proxies", "c1", server.addr); err != nil {
-		t.Errorf("with requests of users: %v", err)
+	if err := dialAndEcho(t, d, "proxies", "c1", server.addr); err != nil {
+		t.Errorf("connection for the proxies' protocol failed, want a separate limit: %v", err)
 	}
-	if err := echoes(first); err != nil {
-		t.Errorf("the first: %v", err)
+	if err := checkEcho(first); err != nil {
+		t.Errorf("the first connection failed, want it kept open: %v", err)
 	}
+
 	first.Close()
-	waittest.Eventually(t, "room again", func() bool { return try(t, d, peer.ProtoMesh, "c1", server.addr) == nil })
+	waittest.Eventually(t, "a new connection is admitted", func() bool { return dialAndEcho(t, d, peer.ProtoMesh, "c1", server.addr) == nil })
 }
 
-func TestWithoutAViewNobodyIsAdmitted(t *testing.T) {
+func TestPortWithoutViewAdmitsOnlyJoins(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	cert := m.node("n1", keyring.RoleProxy)
 	server := m.port(m.node("c1", keyring.RoleControl), nil, allProtos)
 	d := m.dialer(cert)
+
 	m.view.Store(nil)
-	if err := try(t, d, peer.ProtoMesh, "c1", server.addr); !fault.Is(err, fault.Unavailable) {
-		t.Errorf("dial without view and bundle: %v", err)
+	if err := dialAndEcho(t, d, peer.ProtoMesh, "c1", server.addr); !fault.Is(err, fault.Unavailable) {
+		t.Errorf("dial without a view or a bundle: got error %v, want Unavailable", err)
 	}
+
 	bundled, err := peer.NewDialer(peer.DialConfig{Timeout: patience, Identity: identity(t, cert),
 		Bundle: func() *peer.Bundle {
 			return &peer.Bundle{Roots: m.roots(), TrustDomain: trustDomain}
@@ -400,11 +414,11 @@ func TestWithoutAViewNobodyIsAdmitted(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := try(t, bundled, peer.ProtoMesh, "c1", server.addr); err == nil {
-		t.Error("a server without a view admitted a node")
+	if err := dialAndEcho(t, bundled, peer.ProtoMesh, "c1", server.addr); err == nil {
+		t.Error("a server without a view admitted a node, want it refused")
 	}
-	if err := try(t, bundled, peer.ProtoJoin, "c1", server.addr); err != nil {
-		t.Errorf("a join needs no view: %v", err)
+	if err := dialAndEcho(t, bundled, peer.ProtoJoin, "c1", server.addr); err != nil {
+		t.Errorf("join connection failed, want it to work without a view: %v", err)
 	}
 }
 
@@ -415,21 +429,24 @@ func TestRenewalSwapsTheCertificate(t *testing.T) {
 	id := identity(t, first)
 	server := m.port(nil, func(c *peer.Config) { c.Identity = id }, allProtos)
 	d := m.dialer(m.node("n1", keyring.RoleProxy))
-	next := m.issue(first.PrivateKey.(ed25519.PrivateKey), "/control/r1/c1", soon())
+
+	next := m.issue(first.PrivateKey.(ed25519.PrivateKey), "/control/r1/c1", inOneHour())
 	if err := id.Set(next); err != nil {
 		t.Fatal(err)
 	}
+
 	c, err := d.Dial(t.Context(), peer.ProtoMesh, "c1", server.addr)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer c.Close()
 	if got := c.ConnectionState().PeerCertificates[0]; string(got.Raw) != string(next.Certificate[0]) {
-		t.Error("the old certificate was served")
+		t.Error("the server presented the old certificate, want the renewed one")
 	}
+
 	if err := id.Set(&tls.Certificate{Certificate: next.Certificate, PrivateKey: newKey()}); !fault.Is(err,
 		fault.Invalid) {
-		t.Errorf("set with a foreign private key: %v", err)
+		t.Errorf("Set with a mismatched private key: got error %v, want Invalid", err)
 	}
 }
 
@@ -439,15 +456,16 @@ func TestListenRejectsInvalidPolicyAndDuplicateProtocol(t *testing.T) {
 	server := m.port(m.node("c1", keyring.RoleControl), nil, allProtos)
 	for _, policy := range []peer.Policy{"", "role:", "everybody"} {
 		if _, err := server.Listen("x", policy); !fault.Is(err, fault.Invalid) {
-			t.Errorf("policy %q: %v", policy, err)
+			t.Errorf("Listen with policy %q: got error %v, want Invalid", policy, err)
 		}
 	}
+
 	if _, err := server.Listen(peer.ProtoJoin, peer.Nobody); !fault.Is(err, fault.Invalid) {
-		t.Errorf("a name twice: %v", err)
+		t.Errorf("Listen for a duplicate protocol: got error %v, want Invalid", err)
 	}
 }
 
-func TestAClosedListenerRefusesItsProtocolOnly(t *testing.T) {
+func TestClosedListenerRefusesOnlyItsOwnProtocol(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	server := m.port(m.node("c1", keyring.RoleControl), nil,
@@ -456,35 +474,39 @@ func TestAClosedListenerRefusesItsProtocolOnly(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	d := m.dialer(m.node("n1", keyring.RoleProxy))
-	waiting, err := d.Dial(t.Context(), "extra", "c1", server.addr) // nobody accepts it
+	waiting, err := d.Dial(t.Context(), "extra", "c1", server.addr) // this connection is never accepted
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer waiting.Close()
+
 	l.Close()
-	ended(t, waiting)
+	waitForClose(t, waiting)
 	if _, err := l.Accept(); err == nil {
-		t.Error("a closed listener accepts")
+		t.Error("Accept on a closed listener succeeded, want an error")
 	}
-	if err := try(t, d, "extra", "c1", server.addr); err == nil {
-		t.Error("a closed protocol is served")
+
+	if err := dialAndEcho(t, d, "extra", "c1", server.addr); err == nil {
+		t.Error("dial of the closed listener's protocol succeeded, want it refused")
 	}
-	if err := try(t, d, peer.ProtoMesh, "c1", server.addr); err != nil {
-		t.Errorf("the other protocol: %v", err)
+	if err := dialAndEcho(t, d, peer.ProtoMesh, "c1", server.addr); err != nil {
+		t.Errorf("dial of another protocol failed, want it unaffected: %v", err)
 	}
 }
 
-func TestConcurrentDials(t *testing.T) {
+func TestDialsSucceedDuringConcurrentRechecks(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	server := m.port(m.node("c1", keyring.RoleControl), nil, allProtos)
 	d := m.dialer(m.node("n1", keyring.RoleProxy))
+
 	var wg sync.WaitGroup
 	for range 40 {
 		wg.Go(func() {
-			if err := try(t, d, peer.ProtoMesh, "c1", server.addr); err != nil {
-				t.Error(err)
+			if err := dialAndEcho(t, d, peer.ProtoMesh, "c1", server.addr); err != nil {
+				t.Errorf("concurrent dial failed: %v", err)
 			}
 		})
 	}

@@ -12,18 +12,19 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// bound is a view in which nodes are bound to keys.
-type bound struct {
+// boundView is a view in which nodes are bound to provisioning keys.
+type boundView struct {
 	*mesh
 	keys map[string]*keyring.Key // guarded by mu
-	to   map[string]string       // node → key
+	to   map[string]string       // key ID by node ID
 }
 
-func (b *bound) Snapshot() *keyring.Snapshot {
+func (b *boundView) Snapshot() *keyring.Snapshot {
 	contents := b.mesh.Snapshot().Contents
 	b.mu.Lock()
 	contents.Keys = b.keys
 	b.mu.Unlock()
+
 	nodes := map[string]*keyring.Node{}
 	for id, n := range contents.Nodes {
 		copied := *n
@@ -34,8 +35,8 @@ func (b *bound) Snapshot() *keyring.Snapshot {
 	return keyring.NewSnapshot(revision.Revision{Epoch: 1, Index: 1}, contents)
 }
 
-// from dials as a node from a loopback address.
-func (m *mesh) from(t *testing.T, d peer.DialConfig, source string) *peer.Dialer {
+// dialerFrom returns a dialer that connects from the given loopback address.
+func (m *mesh) dialerFrom(t *testing.T, d peer.DialConfig, source string) *peer.Dialer {
 	t.Helper()
 	d.Trust, d.Timeout = m, patience
 	d.NetDial = func(ctx context.Context, network, addr string) (net.Conn, error) {
@@ -49,8 +50,8 @@ func (m *mesh) from(t *testing.T, d peer.DialConfig, source string) *peer.Dialer
 	return out
 }
 
-// A node speaks only from where its key says that its nodes come from: on every protocol, for as long as it
-// is connected.
+// A node may connect only from the source CIDRs of its provisioning key. This applies to every protocol,
+// and for the whole lifetime of a connection.
 func TestSourceCIDRsApplyToNodeConnections(t *testing.T) {
 	t.Parallel()
 	loopback.Require(t, "127.0.0.2", "127.0.0.3", "127.0.0.4")
@@ -59,21 +60,23 @@ func TestSourceCIDRsApplyToNodeConnections(t *testing.T) {
 	narrow, free, lost := m.node("n-narrow", keyring.RoleProxy), m.node("n-free",
 		keyring.RoleProxy), m.node("n-lost", keyring.RoleProxy)
 	inside := &keyring.Key{ID: "inside", SourceCIDRs: []netip.Prefix{netip.MustParsePrefix("127.0.0.2/31")}}
-	view := &bound{
+	view := &boundView{
 		mesh: m, keys: map[string]*keyring.Key{"inside": inside, "open": {ID: "open"}},
 		to: map[string]string{"n-server": "inside", "n-narrow": "inside", "n-free": "open", "n-lost": "gone"},
 	}
+
 	p := m.port(server, func(c *peer.Config) { c.Trust = view },
 		map[string]peer.Policy{peer.ProtoMesh: peer.AnyNode, peer.ProtoAudit: peer.AnyNode,
 			peer.ProtoJoin: peer.Nobody})
 	dial := func(cert *peer.Identity, source, proto string) (*peer.Conn, error) {
-		c, err := m.from(t, peer.DialConfig{Identity: cert}, source).Dial(t.Context(), proto, "n-server", p.addr)
+		c, err := m.dialerFrom(t, peer.DialConfig{Identity: cert}, source).Dial(t.Context(), proto, "n-server", p.addr)
 		if err != nil {
 			return nil, err
 		}
 		t.Cleanup(func() { c.Close() })
-		return c, echoes(c)
+		return c, checkEcho(c)
 	}
+
 	for name, tc := range map[string]struct {
 		who    *peer.Identity
 		source string
@@ -90,11 +93,11 @@ func TestSourceCIDRsApplyToNodeConnections(t *testing.T) {
 		"the node itself, anywhere":      {identity(t, server), "127.0.0.4", peer.ProtoMesh, true},
 	} {
 		if _, err := dial(tc.who, tc.source, tc.proto); (err == nil) != tc.admits {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: got error %v, want admitted = %v", name, err, tc.admits)
 		}
 	}
 
-	// What is open ends when the node is bound to a key of other addresses.
+	// An open connection is closed once the node's key no longer allows its address.
 	open, err := dial(identity(t, narrow), "127.0.0.2", peer.ProtoMesh)
 	if err != nil {
 		t.Fatal(err)
@@ -103,14 +106,16 @@ func TestSourceCIDRsApplyToNodeConnections(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	moved := *inside
 	moved.SourceCIDRs = []netip.Prefix{netip.MustParsePrefix("10.0.0.0/8")}
 	view.mu.Lock()
 	view.keys = map[string]*keyring.Key{"inside": &moved, "open": {ID: "open"}}
 	view.mu.Unlock()
 	p.Recheck()
-	ended(t, open)
-	if err := echoes(stays); err != nil {
-		t.Errorf("a node under another key: %v", err)
+
+	waitForClose(t, open)
+	if err := checkEcho(stays); err != nil {
+		t.Errorf("the connection of a node with another key failed, want it kept open: %v", err)
 	}
 }

@@ -11,7 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// slowLink holds back what a client writes after its ClientHello, until flush.
+// slowLink buffers everything that a client writes after its ClientHello, until flush is called.
 type slowLink struct {
 	net.Conn
 	hello bool
@@ -32,7 +32,7 @@ func (c *slowLink) flush() error {
 	return err
 }
 
-// A client sends its request while the server still waits for the end of the handshake.
+// The client has already sent its request while the server still waits for the end of the handshake.
 func TestStoppingListenerCompletesPendingHandshakes(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
@@ -42,6 +42,7 @@ func TestStoppingListenerCompletesPendingHandshakes(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer l.Close()
+
 	cert, link := m.node("n1", keyring.RoleProxy), &slowLink{}
 	d, err := peer.NewDialer(peer.DialConfig{Identity: identity(t, cert), Trust: m, Timeout: patience,
 		NetDial: func(ctx context.Context, network, addr string) (_ net.Conn, err error) {
@@ -51,6 +52,7 @@ func TestStoppingListenerCompletesPendingHandshakes(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	client, err := d.Dial(t.Context(), "extra", "", server.addr)
 	if err != nil {
 		t.Fatal(err)
@@ -63,8 +65,9 @@ func TestStoppingListenerCompletesPendingHandshakes(t *testing.T) {
 	l.(interface{ StopAccepting() }).StopAccepting()
 	if late, err := m.dialer(cert).Dial(t.Context(), "extra", "", server.addr); err == nil {
 		late.Close()
-		t.Error("a later client is not refused before it can send")
+		t.Error("a client connected after StopAccepting, want it refused before it can send")
 	}
+
 	if err := link.flush(); err != nil {
 		t.Fatal(err)
 	}
@@ -73,11 +76,12 @@ func TestStoppingListenerCompletesPendingHandshakes(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer c.Close()
+
 	got := make([]byte, len("an order"))
 	if _, err := io.ReadFull(c, got); err != nil || string(got) != "an order" {
-		t.Errorf("read %q, %v", got, err)
+		t.Errorf("the server read %q, error %v; want \"an order\"", got, err)
 	}
 	if _, err := l.Accept(); !errors.Is(err, net.ErrClosed) {
-		t.Errorf("after the last connection: %v", err)
+		t.Errorf("Accept after the last pending connection: got error %v, want net.ErrClosed", err)
 	}
 }

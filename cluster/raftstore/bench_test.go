@@ -16,27 +16,28 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 )
 
-// slowConn delays both directions of a dialed connection. What it carries arrives in order, delay after it
-// was written, however much is under way.
+// slowConn delays both directions of a dialed connection. Data arrives in order, delay after it was
+// written, no matter how much is in flight.
 type slowConn struct {
 	net.Conn
 	delay    time.Duration
-	out      chan late
+	out      chan delayedData
 	in       *io.PipeReader
 	once     sync.Once
 	finished chan struct{}
 }
 
-type late struct {
+type delayedData struct {
 	at    time.Time
 	bytes []byte
 }
 
 func newSlowConn(c net.Conn, delay time.Duration) *slowConn {
 	in, arrived := io.Pipe()
-	s := &slowConn{Conn: c, delay: delay, out: make(chan late, 4096), in: in, finished: make(chan struct{})}
-	read := make(chan late, 4096)
-	go func() { // socket → read
+	s := &slowConn{Conn: c, delay: delay, out: make(chan delayedData, 4096), in: in, finished: make(chan struct{})}
+
+	read := make(chan delayedData, 4096)
+	go func() { // reads from the socket into the queue
 		defer close(read)
 		for {
 			b := make([]byte, 64<<10)
@@ -44,17 +45,17 @@ func newSlowConn(c net.Conn, delay time.Duration) *slowConn {
 			if err != nil {
 				return
 			}
-			read <- late{time.Now().Add(delay), b[:n]}
+			read <- delayedData{time.Now().Add(delay), b[:n]}
 		}
 	}()
-	go func() { // read → reader, late
+	go func() { // delivers queued data to Read after the delay
 		defer arrived.Close()
 		for l := range read {
 			s.until(l.at)
 			arrived.Write(l.bytes)
 		}
 	}()
-	go func() { // writer → socket, late
+	go func() { // sends written data to the socket after the delay
 		for {
 			select {
 			case l := <-s.out:
@@ -79,7 +80,7 @@ func (s *slowConn) Read(b []byte) (int, error) { return s.in.Read(b) }
 
 func (s *slowConn) Write(b []byte) (int, error) {
 	select {
-	case s.out <- late{time.Now().Add(s.delay), slices.Clone(b)}:
+	case s.out <- delayedData{time.Now().Add(s.delay), slices.Clone(b)}:
 		return len(b), nil
 	case <-s.finished:
 		return 0, net.ErrClosed
@@ -95,7 +96,8 @@ func (s *slowConn) Close() error {
 	return s.Conn.Close()
 }
 
-// regionDelays are one-way delays: leader–B 20 ms, leader–C 37.5 ms, B–C 60 ms.
+// regionDelays returns the one-way delays between three regions: leader–B 20 ms, leader–C 37.5 ms, B–C 60
+// ms.
 func regionDelays(g *group) func(from, to string) time.Duration {
 	return func(from, to string) time.Duration {
 		ends := map[string]bool{from: true, to: true}
@@ -109,7 +111,7 @@ func regionDelays(g *group) func(from, to string) time.Duration {
 	}
 }
 
-// newRegions starts three members with default timings, the first of which leads.
+// newRegions starts three members with the default timeouts. The first member is the leader.
 func newRegions(b *testing.B) *group {
 	g := &group{t: b, net: newNetwork()}
 	g.net.delay = func(from, to string) time.Duration { return regionDelays(g)(from, to) }
@@ -119,12 +121,14 @@ func newRegions(b *testing.B) *group {
 			Bootstrap: i == 0}
 		g.members = append(g.members, g.start(cfg, ""))
 	}
+
 	leader := g.leader()
 	for _, m := range g.members[1:] {
 		if err := leader.AddVoter(b.Context(), m.cfg.NodeID, m.addr); err != nil {
 			b.Fatal(err)
 		}
 	}
+
 	warm := txntest.Commit(b, leader, txntest.Put("k", "warm"))
 	for _, m := range g.members {
 		txntest.Wait(b, m, warm)
@@ -132,8 +136,8 @@ func newRegions(b *testing.B) *group {
 	return g
 }
 
-// BenchmarkFailover measures the time from the loss of the leader to the next committed write, in the same
-// three regions, ten times over whatever -benchtime says. Its budget: p50 ≤ 3 s.
+// BenchmarkFailover measures the time from the loss of the leader to the next committed write, across three
+// regions. It runs ten rounds regardless of -benchtime. The budget is a p50 of at most 3 s.
 func BenchmarkFailover(b *testing.B) {
 	const rounds = 10
 	g := newRegions(b)
@@ -144,7 +148,7 @@ func BenchmarkFailover(b *testing.B) {
 			start := time.Now()
 			g.net.Cut(old.addr)
 			var rev store.Revision
-			waittest.Eventually(b, "a commit elsewhere", func() bool {
+			waittest.Eventually(b, "another member accepts a commit", func() bool {
 				for _, m := range g.others(old) {
 					var err error
 					if rev, err = m.Commit(b.Context(), txntest.Put("k", "v")); err == nil {
@@ -153,25 +157,29 @@ func BenchmarkFailover(b *testing.B) {
 				}
 				return false
 			})
+
 			took = append(took, time.Since(start))
 			g.net.Heal(old.addr)
 			txntest.Wait(b, old, rev)
 		}
 	}
+
 	slices.Sort(took)
 	b.ReportMetric(took[len(took)/2].Seconds(), "p50-s")
 	b.ReportMetric(took[len(took)-1].Seconds(), "max-s")
 }
 
-// BenchmarkVisible measures how late a commit is acknowledged and seen across three regions, quiet, one
-// commit at a time, a hundred times over whatever -benchtime says. The limits: 40 ms (the quorum's round
-// trip), 60 ms in B, 77.5 ms in C (that and one way). Its budget: 1.15 × the limit.
+// BenchmarkVisible measures how long a commit takes to be acknowledged, and to become visible, across three
+// otherwise idle regions. It makes 100 commits, one at a time, regardless of -benchtime.
+// The theoretical limits are 40 ms for the acknowledgement (the quorum's round trip), and 60 ms in B and
+// 77.5 ms in C (that round trip plus the one-way delay). The budget is 1.15 times the limit.
 func BenchmarkVisible(b *testing.B) {
 	const rounds = 100
 	g := newRegions(b)
 	leader := g.members[0]
 	var acked []time.Duration
 	seen := make([][]time.Duration, 3)
+
 	for b.Loop() {
 		for range rounds {
 			start := time.Now()
@@ -184,6 +192,7 @@ func BenchmarkVisible(b *testing.B) {
 					took[i] = time.Since(start)
 				})
 			}
+
 			txntest.Commit(b, leader, txntest.Put("k", "v"))
 			acked = append(acked, time.Since(start))
 			wg.Wait()
@@ -192,9 +201,11 @@ func BenchmarkVisible(b *testing.B) {
 			}
 		}
 	}
+
 	if leader.State().Role != "leader" {
-		b.Fatal("the leader changed")
+		b.Fatal("the leader changed during the benchmark, so the results are invalid")
 	}
+
 	report := func(name string, d []time.Duration, limit time.Duration) {
 		slices.Sort(d)
 		b.ReportMetric(float64(d[len(d)/2].Microseconds())/1e3, name+"-p50-ms")

@@ -21,15 +21,16 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 )
 
-// lateDisk stores the entry with an index, and all later ones, only once its gate is closed.
-type lateDisk struct {
+// gatedLogStore blocks the write of the entry at index from, and of all later entries, until the gate
+// channel is closed.
+type gatedLogStore struct {
 	raft.LogStore
 	from    uint64
 	gate    <-chan struct{}
 	stalled *atomic.Bool
 }
 
-func (d lateDisk) StoreLogs(logs []*raft.Log) error {
+func (d gatedLogStore) StoreLogs(logs []*raft.Log) error {
 	if logs[len(logs)-1].Index >= d.from {
 		d.stalled.Store(true)
 		<-d.gate
@@ -42,12 +43,13 @@ func TestEmptyMemberHidesStaleStateDuringCatchUp(t *testing.T) {
 	for name, bySnapshot := range map[string]bool{"from the log": false, "from a snapshot": true} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			g := newConsultation(t, func(_ int, c *raftstore.Config) { c.TrailingLogs = 1 })
+			g := newPeerCheckGroup(t, func(_ int, c *raftstore.Config) { c.TrailingLogs = 1 })
 			leader := g.leader()
 			old := g.others(leader)[0]
-			g.down(old)
+			g.stopMembers(old)
+
 			allowed := g.commit(txntest.Put("ana", "allowed"))
-			for i := range raft.DefaultConfig().MaxAppendEntries { // so the block is not in the first message
+			for i := range raft.DefaultConfig().MaxAppendEntries { // keeps the entry that blocks ana out of the first AppendEntries message
 				g.commit(txntest.Put("other", fmt.Sprint(i)))
 			}
 			if bySnapshot {
@@ -56,7 +58,7 @@ func TestEmptyMemberHidesStaleStateDuringCatchUp(t *testing.T) {
 				}
 			}
 			blocked := g.commit(txntest.Put("ana", "blocked"))
-			for _, up := range g.others(old) { // so whoever leads next knows that it is committed
+			for _, up := range g.others(old) { // ensures that the next leader knows that the entry is committed
 				txntest.Wait(t, up, blocked)
 			}
 
@@ -65,9 +67,10 @@ func TestEmptyMemberHidesStaleStateDuringCatchUp(t *testing.T) {
 			defer open()
 			cfg := old.cfg
 			cfg.Dir = t.TempDir()
-			m := g.back(raftstore.WithDisk(cfg, func(disk raft.LogStore) raft.LogStore {
-				return lateDisk{disk, blocked.Index, gate, stalled}
+			m := g.restartMember(raftstore.WithDisk(cfg, func(disk raft.LogStore) raft.LogStore {
+				return gatedLogStore{disk, blocked.Index, gate, stalled}
 			}), old.addr)
+
 			first := make(chan store.Change, 1)
 			go func() {
 				for c := range m.Watch(t.Context(), store.Revision{}) {
@@ -75,42 +78,47 @@ func TestEmptyMemberHidesStaleStateDuringCatchUp(t *testing.T) {
 					return
 				}
 			}()
-			waittest.Eventually(t, "it has come to the state before the block",
+
+			waittest.Eventually(t, "the member has applied the state from before ana was blocked",
 				func() bool { return stalled.Load() && !m.Revision().Before(allowed) })
 			if e, err := m.Get(t.Context(), "ana"); !fault.Is(err, fault.Unavailable) {
-				t.Errorf("on the way: ana is %q, %v", e.Value, err)
+				t.Errorf("Get during catch-up = %q, %v; want Unavailable", e.Value, err)
 			}
-			crashed := killed(t, m)
+			crashed := crashCopy(t, m)
 
 			open()
 			if c := <-first; !slices.ContainsFunc(c.Entries,
 				func(e store.Entry) bool { return string(e.Value) == "blocked" }) {
-				t.Errorf("a watch began at %s, before the block at %s", c.Revision, blocked)
+				t.Errorf("the watch began at %s, want it to include the block at %s", c.Revision, blocked)
 			}
 
-			// Without a leader, it serves the state that it has caught up with, but not one from on the way.
+			// After a restart without a leader, the member serves a state that has caught up, but not an
+			// intermediate one.
 			txntest.Wait(t, m, blocked)
-			g.down(append(g.others(leader), leader)...)
-			// As if it was killed after it had applied the target, and before it had removed the file.
+			g.stopMembers(append(g.others(leader), leader)...)
+			// Simulate a kill after the member applied the catch-up target, but before it removed the catch-up file.
 			if err := os.WriteFile(filepath.Join(cfg.Dir, "catch-up"), []byte("1"), 0o600); err != nil {
 				t.Fatal(err)
 			}
-			if got := value(t, g.back(cfg, m.addr), "ana"); got != "blocked" {
-				t.Errorf("after a restart: ana is %q", got)
+			if got := value(t, g.restartMember(cfg, m.addr), "ana"); got != "blocked" {
+				t.Errorf("ana after a restart = %q, want \"blocked\"", got)
 			}
 			if left := raftstore.CatchUpFile(cfg.Dir); left != "" {
-				t.Errorf("after a restart: %s is still there", left)
+				t.Errorf("the catch-up file %s still exists after a restart, want it removed", left)
 			}
+
 			m = g.start(crashed, "")
 			if entries, _, err := m.List(t.Context(), ""); !fault.Is(err, fault.Unavailable) {
-				t.Errorf("after a crash on the way: %d entries, %v", len(entries), err)
+				t.Errorf("List after a crash during catch-up returned %d entries and error %v, want Unavailable",
+					len(entries), err)
 			}
 			waittest.Eventually(t, "it waits for a leader", m.Waiting)
 		})
 	}
 }
 
-// The first entry after a start does not say what is committed, so without the marker nothing is known to be.
+// The first entry after a start does not carry the commit index, so without the marker file no entry is
+// known to be committed.
 func TestSingleMemberStartsWithoutMarker(t *testing.T) {
 	t.Parallel()
 	g := newGroup(t, 1, func(_ int, c *raftstore.Config) {
@@ -122,20 +130,23 @@ func TestSingleMemberStartsWithoutMarker(t *testing.T) {
 	m := g.leader()
 	g.commit(txntest.Put("ana", "allowed"))
 	blocked := g.commit(txntest.Put("ana", "blocked"))
+
 	m.end(t)
 	m.cfg.Bootstrap = false
 	m = g.start(m.cfg, m.addr)
-	waittest.Eventually(t, "it has begun a term",
+	waittest.Eventually(t, "the member has begun a new term as leader",
 		func() bool { return m.State().Role == "leader" && m.LastIndex() > blocked.Index })
+
 	m.end(t)
 	if err := os.Truncate(filepath.Join(m.cfg.Dir, "applied"), 0); err != nil {
 		t.Fatal(err)
 	}
+
 	ctx, cancel := context.WithTimeout(t.Context(), patience)
 	defer cancel()
 	for c, err := range g.start(m.cfg, m.addr).Watch(ctx, store.Revision{}) {
 		if err != nil || c.Revision != blocked {
-			t.Errorf("a watch began at %s, want %s: %v", c.Revision, blocked, err)
+			t.Errorf("the watch began at %s, want %s; error: %v", c.Revision, blocked, err)
 		}
 		break
 	}

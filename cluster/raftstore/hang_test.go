@@ -12,8 +12,9 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 )
 
-// holding makes a group whose members' writes wait, from a call of hold until the end of the test.
-func holding(t *testing.T) (g *group, hold func(*member) (held <-chan struct{})) {
+// newGroupWithHangingDisk starts a group of three. After hold is called for a member, that member's writes
+// block until the end of the test.
+func newGroupWithHangingDisk(t *testing.T) (g *group, hold func(*member) (held <-chan struct{})) {
 	var victim atomic.Pointer[string]
 	repaired, held := make(chan struct{}), make(chan struct{}, 1)
 	g = newGroup(t, 3, func(_ int, c *raftstore.Config) {
@@ -30,6 +31,7 @@ func holding(t *testing.T) (g *group, hold func(*member) (held <-chan struct{}))
 			return func() {}
 		}
 	})
+
 	t.Cleanup(func() { close(repaired) })
 	return g, func(m *member) <-chan struct{} {
 		victim.Store(&m.cfg.NodeID)
@@ -37,10 +39,11 @@ func holding(t *testing.T) (g *group, hold func(*member) (held <-chan struct{}))
 	}
 }
 
-func TestALeaderThatCannotStoreTheNextTermStopsLeading(t *testing.T) {
+func TestLeaderStepsDownIfItCannotPersistNextTerm(t *testing.T) {
 	t.Parallel()
-	g, hold := holding(t)
+	g, hold := newGroupWithHangingDisk(t)
 	old := g.leader()
+
 	ctx, cancel := context.WithTimeout(t.Context(), patience)
 	defer cancel()
 	_ = old.RunAsLeader(ctx, func(leading context.Context, _ store.Term) error {
@@ -49,16 +52,17 @@ func TestALeaderThatCannotStoreTheNextTermStopsLeading(t *testing.T) {
 		go old.TransferLeadership(ctx)
 		<-leading.Done()
 		if ctx.Err() != nil {
-			t.Error("the work of the old leader goes on")
+			t.Error("the old leader's RunAsLeader context was not canceled in time, want it canceled when the disk hangs")
 		}
 		return nil
 	})
 }
 
-func TestALeaderThatStopsWhileItsDiskHangsSendsNoHeartbeats(t *testing.T) {
+func TestStoppingLeaderWithHangingDiskSendsNoHeartbeats(t *testing.T) {
 	t.Parallel()
-	g, hold := holding(t)
+	g, hold := newGroupWithHangingDisk(t)
 	old := g.leader()
+
 	held := hold(old)
 	go old.Commit(t.Context(), txntest.Put("k", "v"))
 	<-held
@@ -66,7 +70,8 @@ func TestALeaderThatStopsWhileItsDiskHangsSendsNoHeartbeats(t *testing.T) {
 	g.awaitSilenceOf(old)
 }
 
-// awaitSilenceOf waits until the others no longer hear their leader, which otherwise sends twice a second.
+// awaitSilenceOf waits until the other members no longer get heartbeats from the leader, which normally
+// sends two per second.
 func (g *group) awaitSilenceOf(leader *member) {
 	g.t.Helper()
 	for _, m := range g.others(leader) {
@@ -76,7 +81,7 @@ func (g *group) awaitSilenceOf(leader *member) {
 	}
 }
 
-func TestTheOnlyMemberWaitsForASlowDisk(t *testing.T) {
+func TestSoleMemberToleratesSlowDisk(t *testing.T) {
 	t.Parallel()
 	g := newGroup(t, 1, func(_ int, c *raftstore.Config) {
 		c.DiskStall = 16 * time.Millisecond

@@ -19,13 +19,13 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 )
 
-// op is one call on one key: a write of value, or a read.
+// op is one operation on one key: a write of value, or a read.
 type op struct {
 	key, value string
 	write      bool
 }
 
-// registers is what the keys must look like to all clients together.
+// registers is the porcupine model: every key must behave as a single register for all clients.
 var registers = porcupine.Model{
 	Partition: func(history []porcupine.Operation) [][]porcupine.Operation {
 		byKey := map[string][]porcupine.Operation{}
@@ -49,7 +49,7 @@ var registers = porcupine.Model{
 	},
 }
 
-// recorder collects what clients saw, for porcupine.
+// recorder collects the operations that clients observed, for porcupine.
 type recorder struct {
 	mu      sync.Mutex
 	start   time.Time
@@ -69,8 +69,8 @@ func (r *recorder) add(client int, in op, call int64, out string, ret int64) {
 		Return: ret})
 }
 
-// grow waits for more operations.
-func (r *recorder) grow(t *testing.T, by int) {
+// awaitOperations waits until the given number of further operations has been recorded.
+func (r *recorder) awaitOperations(t *testing.T, by int) {
 	t.Helper()
 	count := func() int {
 		r.mu.Lock()
@@ -78,20 +78,21 @@ func (r *recorder) grow(t *testing.T, by int) {
 		return len(r.history)
 	}
 	before := count()
-	waittest.Eventually(t, "more operations", func() bool { return count() >= before+by })
+	waittest.Eventually(t, "enough further operations are recorded", func() bool { return count() >= before+by })
 }
 
-// Clients write and read, each at a member of its own choice, while leaders are cut off and deposed. Reads
-// are made the way that the contract calls linearizable: Sync at the leader, Wait and Get at any member.
+// Clients write and read at random members while leaders are cut off and deposed. Reads use the sequence
+// that the store's contract calls linearizable: Sync at the leader, then Wait and Get at any member.
 func TestReadsAreLinearizableUnderLeaderChanges(t *testing.T) {
 	t.Parallel()
 	g := newGroup(t, 3, fastTiming)
 	ctx, stop := context.WithCancel(t.Context())
 	rec := &recorder{start: time.Now()}
+
 	var wg sync.WaitGroup
 	for client := range 6 {
 		wg.Go(func() {
-			pace := time.NewTicker(2 * time.Millisecond) // most calls meet a member that does not lead
+			pace := time.NewTicker(2 * time.Millisecond) // pace the calls, because most reach a follower and fail at once
 			defer pace.Stop()
 			for i := 0; ctx.Err() == nil; i++ {
 				at := g.members[rand.IntN(3)]
@@ -105,6 +106,7 @@ func TestReadsAreLinearizableUnderLeaderChanges(t *testing.T) {
 			}
 		})
 	}
+
 	changes := 0
 	for range 3 {
 		leader := g.leader()
@@ -112,19 +114,21 @@ func TestReadsAreLinearizableUnderLeaderChanges(t *testing.T) {
 		g.leader(leader)
 		g.net.Heal(leader.addr)
 		changes++
-		rec.grow(t, 200)
+		rec.awaitOperations(t, 200)
 		if err := g.leader().TransferLeadership(ctx); err == nil {
 			changes++
 		}
 	}
-	rec.grow(t, 200)
+
+	rec.awaitOperations(t, 200)
 	stop()
 	wg.Wait()
+
 	result, info := porcupine.CheckOperationsVerbose(registers, rec.history, 10*time.Minute)
 	if result != porcupine.Ok {
-		t.Errorf("history of %d operations is %s", len(rec.history), result)
+		t.Errorf("linearizability check of %d operations = %s, want Ok", len(rec.history), result)
 		if err := porcupine.VisualizePath(registers, info, t.ArtifactDir()+"/history.html"); err != nil {
-			t.Log(err)
+			t.Logf("cannot write the visualization: %v", err)
 		}
 	}
 	t.Logf("%d operations, %d in doubt, %d changes of leader", len(rec.history), rec.unknown, changes)
@@ -138,9 +142,9 @@ func (r *recorder) write(ctx context.Context, t *testing.T, client int, at *memb
 	case err == nil:
 		r.add(client, in, call, "", r.now())
 	case errors.Is(err, store.ErrInDoubt):
-		r.add(client, in, call, "", math.MaxInt64) // it may take effect at any time from now on
+		r.add(client, in, call, "", math.MaxInt64) // the write may take effect at any later time
 	case !errors.As(err, &elsewhere) && ctx.Err() == nil:
-		t.Errorf("commit: %v", err)
+		t.Errorf("Commit: got error %v, want success, ErrInDoubt or NotLeaderError", err)
 	}
 }
 
@@ -148,17 +152,19 @@ func (r *recorder) read(ctx context.Context, t *testing.T, client int, leader, a
 	call := r.now()
 	rev, err := leader.Sync(ctx)
 	if err != nil {
-		return // not the leader, most of the time
+		return // usually because this member is not the leader
 	}
-	short, cancel := context.WithTimeout(ctx, time.Second) // at may be the one that is cut off
+
+	short, cancel := context.WithTimeout(ctx, time.Second) // the member that is read may be cut off
 	defer cancel()
 	if err := at.Wait(short, rev); err != nil {
 		return
 	}
+
 	e, err := at.Get(ctx, in.key)
 	if err != nil && !fault.Is(err, fault.NotFound) {
 		if ctx.Err() == nil {
-			t.Errorf("get: %v", err)
+			t.Errorf("Get: got error %v, want a value or NotFound", err)
 		}
 		return
 	}

@@ -9,27 +9,27 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/raftstore"
 )
 
-// sent is what a follower is told: that all up to commit is committed, once it has what goes before and the
-// entries.
-type sent struct{ prev, entries, commit uint64 }
+// sentAppend summarizes an AppendEntries request: the previous index, the number of entries, and the commit
+// index.
+type sentAppend struct{ prev, entries, commit uint64 }
 
-type wire struct {
+type recordingPipeline struct {
 	raft.AppendPipeline
-	got []sent
+	got []sentAppend
 }
 
-func (w *wire) AppendEntries(
+func (w *recordingPipeline) AppendEntries(
 	args *raft.AppendEntriesRequest, _ *raft.AppendEntriesResponse,
 ) (raft.AppendFuture, error) {
-	w.got = append(w.got, sent{args.PrevLogEntry, uint64(len(args.Entries)), args.LeaderCommitIndex})
+	w.got = append(w.got, sentAppend{args.PrevLogEntry, uint64(len(args.Entries)), args.LeaderCommitIndex})
 	return nil, nil
 }
 
-// A follower takes for committed whatever it has up to the index that it is told, and it may still have
-// entries of a deposed leader.
+// A follower treats all of its entries up to the announced index as committed, and it may still have
+// entries from a deposed leader. So a nudge must not announce more than the pipeline has sent.
 func TestNudgeDoesNotCommitUnsentEntries(t *testing.T) {
 	t.Parallel()
-	w := &wire{}
+	w := &recordingPipeline{}
 	pipeline, nudge := raftstore.NudgedPipeline(w)
 	send := func(commit, prev uint64, entries ...uint64) {
 		t.Helper()
@@ -41,6 +41,7 @@ func TestNudgeDoesNotCommitUnsentEntries(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	nudge(5, 2)
 	send(4, 5)
 	send(4, 5, 6)
@@ -49,10 +50,11 @@ func TestNudgeDoesNotCommitUnsentEntries(t *testing.T) {
 	send(4, 6, 7, 8)
 	send(4, 8, 9, 10)
 	nudge(10, 2)
-	nudge(12, 3) // by who leads in term 3: what was sent in term 2 may not be what stands there
+	nudge(12, 3) // a nudge from term 3 is ignored: the entries sent in term 2 may have been replaced
 	send(4, 10, 11, 12)
-	want := []sent{{5, 0, 5}, {5, 1, 5}, {6, 0, 6}, {6, 2, 8}, {8, 2, 9}, {10, 0, 10}, {10, 2, 4}}
-	if diff := cmp.Diff(want, w.got, cmp.AllowUnexported(sent{})); diff != "" {
-		t.Error(diff)
+
+	want := []sentAppend{{5, 0, 5}, {5, 1, 5}, {6, 0, 6}, {6, 2, 8}, {8, 2, 9}, {10, 0, 10}, {10, 2, 4}}
+	if diff := cmp.Diff(want, w.got, cmp.AllowUnexported(sentAppend{})); diff != "" {
+		t.Errorf("requests differ (-want +got):\n%s", diff)
 	}
 }

@@ -16,8 +16,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/txntest"
 )
 
-// People who are signed in, and what is kept of each: a sign-in with ten groups, whose refresh token has 300
-// bytes. BenchmarkRenew in node/signins reports the size.
+// The number of signed-in users, and the size of each user's record: a sign-in with ten groups and a
+// refresh token of 300 bytes. BenchmarkRenew in node/signins reports that size.
 const (
 	signedIn   = 100_000
 	signInSize = 630
@@ -44,7 +44,7 @@ func fillSignIns(b *testing.B, leader *member) store.Term {
 	return term
 }
 
-// cpuTime is what the process has used so far.
+// cpuTime returns the CPU time that the process has used so far.
 func cpuTime(b *testing.B) time.Duration {
 	b.Helper()
 	var u syscall.Rusage
@@ -54,8 +54,8 @@ func cpuTime(b *testing.B) time.Duration {
 	return time.Duration(u.Utime.Nano() + u.Stime.Nano())
 }
 
-// BenchmarkSignIns100000 reports what the sign-ins of 100,000 users cost a control node: memory, a snapshot, and
-// its start from one. Once, whatever -benchtime says.
+// BenchmarkSignIns100000 reports what the sign-ins of 100,000 users cost a control node: memory, a
+// snapshot, and a start from that snapshot. It runs once, regardless of -benchtime.
 func BenchmarkSignIns100000(b *testing.B) {
 	heap := func() float64 {
 		runtime.GC()
@@ -63,10 +63,12 @@ func BenchmarkSignIns100000(b *testing.B) {
 		runtime.ReadMemStats(&m)
 		return float64(m.HeapAlloc) / (1 << 20)
 	}
+
 	for b.Loop() {
 		g := newGroup(b, 1, nil)
 		m, before := g.leader(), heap()
 		fillSignIns(b, m)
+
 		began, used := time.Now(), cpuTime(b)
 		if err := m.Snapshot(b.Context()); err != nil {
 			b.Fatal(err)
@@ -74,6 +76,7 @@ func BenchmarkSignIns100000(b *testing.B) {
 		b.ReportMetric((cpuTime(b) - used).Seconds(), "snapshot-cpu-s")
 		b.ReportMetric(time.Since(began).Seconds(), "snapshot-s")
 		b.ReportMetric(heap()-before, "heap-MB")
+
 		var size int64
 		err := filepath.WalkDir(m.cfg.Dir, func(path string, entry fs.DirEntry, err error) error {
 			if err == nil && filepath.Base(path) == "state.bin" {
@@ -88,6 +91,7 @@ func BenchmarkSignIns100000(b *testing.B) {
 			b.Fatal(err)
 		}
 		b.ReportMetric(float64(size)/(1<<20), "snapshot-MB")
+
 		m.end(b)
 		began, used = time.Now(), cpuTime(b)
 		again := g.start(m.cfg, m.addr)
@@ -100,14 +104,15 @@ func BenchmarkSignIns100000(b *testing.B) {
 	}
 }
 
-// BenchmarkCommitBesideSignIns compares the latency of a commit, one at a time, on three control nodes that keep
-// 100,000 sign-ins: alone, beside the 55 renewals a second that so many users cause, and beside these and a
-// snapshot. A ratio of 1 means that renewals cost other changes nothing.
+// BenchmarkCommitBesideSignIns compares the latency of sequential commits on three control nodes that store
+// 100,000 sign-ins. It measures them alone, with the 55 renewals per second that so many users cause, and
+// with both renewals and a snapshot. A ratio of 1 means that renewals do not slow down other changes.
 func BenchmarkCommitBesideSignIns(b *testing.B) {
 	const commits = 300
 	g := newGroup(b, 3, nil)
 	leader := g.leader()
 	term := fillSignIns(b, leader)
+
 	measure := func(renews, snapshots bool) (p50, p99 float64) {
 		done := make(chan struct{})
 		var beside sync.WaitGroup
@@ -134,17 +139,20 @@ func BenchmarkCommitBesideSignIns(b *testing.B) {
 				}
 			})
 		}
+
 		var took []time.Duration
 		for range commits {
 			began := time.Now()
 			txntest.Commit(b, leader, txntest.Put("k", "v"))
 			took = append(took, time.Since(began))
 		}
+
 		close(done)
 		beside.Wait()
 		slices.Sort(took)
 		return took[commits/2].Seconds() * 1e3, took[commits*99/100].Seconds() * 1e3
 	}
+
 	for b.Loop() {
 		p50, p99 := measure(false, false)
 		b.ReportMetric(p50, "alone-p50-ms")

@@ -10,8 +10,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/txntest"
 )
 
-// nobody is a transport for a member that is read and never runs.
-func nobody(t *testing.T, g *group) raftstore.Transport {
+// unusedTransport returns a transport for a member that is only read and never runs.
+func unusedTransport(t *testing.T, g *group) raftstore.Transport {
 	t.Helper()
 	transport, err := g.net.listen("")
 	if err != nil {
@@ -20,13 +20,13 @@ func nobody(t *testing.T, g *group) raftstore.Transport {
 	return transport
 }
 
-// The disk of one voter of three is put back while another is away, so that a commit is lost that all had
-// acknowledged. The third, which still has it, must not keep a state of its own.
+// One of three voters is restored from an old disk while another is down, so an acknowledged commit is
+// lost. The third voter still has that commit, and must not keep its diverging state.
 func TestMemberWithLostCommitsIsReset(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
-		lost, later int  // commits
-		snapshot    bool // all that the others' log holds is later than what was lost, or part of a snapshot
+		lost, later int  // numbers of lost commits and of commits after the loss
+		snapshot    bool // the new leader takes a snapshot, so its log no longer reaches back to the lost commits
 	}{
 		"the logs differ":                          {1, 1, false},
 		"the others' snapshot is from before":      {40, 5, true},
@@ -41,62 +41,70 @@ func TestMemberWithLostCommitsIsReset(t *testing.T) {
 			for _, m := range g.members {
 				txntest.Wait(t, m, before)
 			}
-			old := killed(t, b) // the copy that is put back
+
+			old := crashCopy(t, b) // the old disk that is restored later
 			c.end(t)
 			var lost store.Revision
 			for i := range tc.lost {
 				lost = txntest.Commit(t, a, txntest.Put(fmt.Sprint("lost/", i), "blocked"))
 			}
 			txntest.Wait(t, b, lost)
-			ahead := killed(t, a)
+
+			ahead := crashCopy(t, a)
 			b.end(t)
-			_ = a.wait() // it leads, and finds nobody to hand over to
+			_ = a.wait() // ignore the error: the leader finds no member to hand over to
 
 			g.members = []*member{g.start(old, b.addr), g.start(c.cfg, c.addr)}
 			leader := g.elect(g.members...)
 			for i := range tc.later {
 				txntest.Commit(t, leader, txntest.Put(fmt.Sprint("later/", i), "blocked"))
 			}
+
 			shared, overwritten := leader.Overwritten(lost)
 			if overwritten != (tc.later >= tc.lost) || overwritten && !shared.Same(before) {
-				t.Errorf("%s is overwritten: %v, after %s; the last shared is %s", lost, overwritten, shared, before)
+				t.Errorf("Overwritten(%s) = %v after %s; want true after %s if and only if the new log has reached it",
+					lost, overwritten, shared, before)
 			}
 			for _, at := range []store.Revision{before, {Epoch: lost.Epoch, Index: lost.Index},
 				{Epoch: lost.Epoch + 1, Term: lost.Term, Index: lost.Index}} {
 				if _, overwritten := leader.Overwritten(at); overwritten {
-					t.Errorf("%s counts as overwritten", at.Exact())
+					t.Errorf("Overwritten(%s) = true, want false", at.Exact())
 				}
 			}
+
 			if tc.snapshot {
 				if err := leader.Snapshot(t.Context()); err != nil {
 					t.Fatal(err)
 				}
 			}
+
 			ahead.Bootstrap = false
 			back := g.start(ahead, a.addr)
 			err := <-back.done
 			back.done <- nil
 			if !errors.Is(err, raftstore.ErrRewritten) {
-				t.Fatalf("run of the member that has the lost commits: %v", err)
+				t.Fatalf("Run of the member with the lost commits: got error %v, want ErrRewritten", err)
 			}
 
 			back = g.start(ahead, a.addr)
 			txntest.Wait(t, back, txntest.Commit(t, leader, txntest.Put("after", "all")))
 			if got, want := dump(t, back), dump(t, leader); got != want {
-				t.Errorf("it holds\n%s\nwant\n%s", got, want)
+				t.Errorf("state of the reset member:\n%s\nwant\n%s", got, want)
 			}
+
 			aside, err := raftstore.Lost(ahead.Dir)
 			if err != nil || len(aside) != 1 {
-				t.Fatalf("set aside: %v, %v", aside, err)
+				t.Fatalf("directories set aside = %v, error %v; want one", aside, err)
 			}
-			ahead.Dir, ahead.Transport = aside[0], nobody(t, g)
+
+			ahead.Dir, ahead.Transport = aside[0], unusedTransport(t, g)
 			kept, err := raftstore.Open(ahead)
 			if err != nil {
 				t.Fatal(err)
 			}
 			defer kept.Close()
 			if e, err := kept.Get(t.Context(), fmt.Sprint("lost/", tc.lost-1)); err != nil || e.Revision != lost {
-				t.Errorf("what was set aside lacks the lost commits: %v, %v", e, err)
+				t.Errorf("Get in the directory that was set aside = %v, %v; want the last lost commit", e, err)
 			}
 		})
 	}

@@ -20,9 +20,9 @@ import (
 
 const canary = "canary-7f3a91c2"
 
-// filled returns the configuration of a replica that followed a few commits and stopped, and the state that
-// it had after each of its writes, oldest first.
-func filled(t *testing.T) (cfg replica.Config, states []string) {
+// populatedReplica returns the configuration of a replica that followed a few commits and stopped. It also
+// returns the replica's state after each write, oldest first.
+func populatedReplica(t *testing.T) (cfg replica.Config, states []string) {
 	t.Helper()
 	s := newStore(t)
 	cfg = config(t.TempDir(), dial(t, serve(t, replica.ServerConfig{Reader: s})))
@@ -32,32 +32,34 @@ func filled(t *testing.T) (cfg replica.Config, states []string) {
 		txntest.Wait(t, r, txntest.Commit(t, s, txntest.Put("k/"+canary, fmt.Sprint(i, canary), fmt.Sprint("n/", i), canary)))
 		states = append(states, dump(t, r))
 	}
+
 	stop()
 	cfg.Dial = dial(t).Dial
 	return cfg, states
 }
 
-// offline opens a replica that finds no source, and returns its state.
-func offline(t *testing.T, cfg replica.Config) (state string, revision store.Revision) {
+// readOffline opens a replica without a source, and returns its state.
+func readOffline(t *testing.T, cfg replica.Config) (state string, revision store.Revision) {
 	t.Helper()
 	r, err := replica.Open(cfg)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer r.Close()
+
 	if r.Revision().IsZero() {
 		if _, err := r.Get(t.Context(), "k"); !fault.Is(err, fault.Unavailable) {
-			t.Errorf("get without a state: %v", err)
+			t.Errorf("Get without a state: got error %v, want Unavailable", err)
 		}
 		return "", store.Revision{}
 	}
 	return dump(t, r), r.Revision()
 }
 
-func file(cfg replica.Config) string { return filepath.Join(cfg.Dir, "state") }
+func stateFile(cfg replica.Config) string { return filepath.Join(cfg.Dir, "state") }
 
-// records returns where the records of a file begin, and where the last ends.
-func records(t *testing.T, b []byte) []int {
+// recordOffsets returns the offset of each record in a state file, followed by the end of the last record.
+func recordOffsets(t *testing.T, b []byte) []int {
 	t.Helper()
 	u32 := func(at int) int { return int(b[at])<<24 | int(b[at+1])<<16 | int(b[at+2])<<8 | int(b[at+3]) }
 	at := len("iapmesh replica 1\n")
@@ -72,7 +74,8 @@ func records(t *testing.T, b []byte) []int {
 
 func TestStateIsEncryptedOnDisk(t *testing.T) {
 	t.Parallel()
-	cfg, _ := filled(t)
+	cfg, _ := populatedReplica(t)
+
 	files := 0
 	err := filepath.WalkDir(cfg.Dir, func(path string, d fs.DirEntry, err error) error {
 		if err != nil || d.IsDir() {
@@ -80,51 +83,55 @@ func TestStateIsEncryptedOnDisk(t *testing.T) {
 		}
 		files++
 		if info, err := d.Info(); err != nil || info.Mode().Perm() != 0o600 {
-			t.Errorf("%s: mode %v (%v)", path, info.Mode(), err)
+			t.Errorf("mode of %s = %v, error %v; want 0600", path, info.Mode(), err)
 		}
 		content, err := os.ReadFile(path)
 		if bytes.Contains(content, []byte(canary)) {
-			t.Errorf("%s shows what it holds", path)
+			t.Errorf("%s contains the canary in plain text, want it encrypted", path)
 		}
 		return err
 	})
+
 	if err != nil || files < 2 {
-		t.Errorf("%d files, %v", files, err)
+		t.Errorf("checked %d files with error %v, want at least 2 and no error", files, err)
 	}
 }
 
-// Wherever a write was cut short, what was written before it is there.
+// No matter where the last write was cut short, all earlier writes must survive.
 func TestTornTailIsDiscarded(t *testing.T) {
 	t.Parallel()
-	cfg, states := filled(t)
-	whole, err := os.ReadFile(file(cfg))
+	cfg, states := populatedReplica(t)
+	whole, err := os.ReadFile(stateFile(cfg))
 	if err != nil {
 		t.Fatal(err)
 	}
-	starts := records(t, whole)
+
+	starts := recordOffsets(t, whole)
 	last := starts[len(starts)-2]
 	for _, cut := range []int{last + 1, last + 4, last + 20, len(whole) - 1} {
 		rest := len(whole) - cut
 		for name, tail := range map[string][]byte{"cut": nil, "zeros": make([]byte, rest),
 			"garbage": bytes.Repeat([]byte{0xa5}, rest)} {
 			if bytes.Equal(tail, whole[cut:]) {
-				continue // sealed bytes are random: what a crash left may by chance be what was meant
+				continue // encrypted bytes are random, so the tail may match the real data by chance
 			}
-			if err := os.WriteFile(file(cfg), append(bytes.Clone(whole[:cut]), tail...), 0o600); err != nil {
+			if err := os.WriteFile(stateFile(cfg), append(bytes.Clone(whole[:cut]), tail...), 0o600); err != nil {
 				t.Fatal(err)
 			}
-			if got, _ := offline(t, cfg); got != states[len(states)-2] {
-				t.Errorf("%s at %d of %d: state %s, want %s", name, cut, len(whole), got, states[len(states)-2])
+			if got, _ := readOffline(t, cfg); got != states[len(states)-2] {
+				t.Errorf("tail %s at byte %d of %d: state = %s, want %s", name, cut, len(whole), got, states[len(states)-2])
 			}
 		}
 	}
-	// What is left is a file to go on with.
-	if got, _ := offline(t, cfg); got != states[len(states)-2] {
-		t.Errorf("opened again: %s", got)
+
+	// The repaired file must open again with the same state.
+	if got, _ := readOffline(t, cfg); got != states[len(states)-2] {
+		t.Errorf("state after reopening = %s, want the state before the last write", got)
 	}
 }
 
-// Damage that no crash explains: nothing of the file is served, and the state is fetched anew.
+// If a crash cannot explain the damage, the replica serves nothing from the file and fetches the state
+// again.
 func TestCorruptFileIsSetAsideAndRefetched(t *testing.T) {
 	t.Parallel()
 	for name, damage := range map[string]func(b []byte, starts []int) []byte{
@@ -139,29 +146,32 @@ func TestCorruptFileIsSetAsideAndRefetched(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			cfg, _ := filled(t)
-			b, err := os.ReadFile(file(cfg))
+			cfg, _ := populatedReplica(t)
+			b, err := os.ReadFile(stateFile(cfg))
 			if err != nil {
 				t.Fatal(err)
 			}
-			if err := os.WriteFile(file(cfg), damage(bytes.Clone(b), records(t, b)), 0o600); err != nil {
+			if err := os.WriteFile(stateFile(cfg), damage(bytes.Clone(b), recordOffsets(t, b)), 0o600); err != nil {
 				t.Fatal(err)
 			}
-			if got, rev := offline(t, cfg); got != "" || !rev.IsZero() {
-				t.Errorf("served %s at %v", got, rev)
+
+			if got, rev := readOffline(t, cfg); got != "" || !rev.IsZero() {
+				t.Errorf("the corrupt file was served as %s at revision %v, want no state", got, rev)
 			}
-			if _, err := os.Stat(file(cfg) + ".damaged"); err != nil {
-				t.Error(err)
+			if _, err := os.Stat(stateFile(cfg) + ".damaged"); err != nil {
+				t.Errorf("the corrupt file was not set aside: %v", err)
 			}
+
 			s := newStore(t)
 			rev := txntest.Commit(t, s, txntest.Put("k", "again"))
 			cfg.Dial = dial(t, serve(t, replica.ServerConfig{Reader: s})).Dial
 			r, stop := open(t, cfg)
 			txntest.Wait(t, r, rev)
+
 			want := dump(t, r)
 			stop()
-			if got, _ := offline(t, cfg); got != want {
-				t.Errorf("persisted anew: %s, want %s", got, want)
+			if got, _ := readOffline(t, cfg); got != want {
+				t.Errorf("persisted state after the refetch = %s, want %s", got, want)
 			}
 		})
 	}
@@ -169,7 +179,7 @@ func TestCorruptFileIsSetAsideAndRefetched(t *testing.T) {
 
 func TestForeignFileIsRejectedAndKept(t *testing.T) {
 	t.Parallel()
-	original, states := filled(t)
+	original, states := populatedReplica(t)
 	for name, change := range map[string]func(*replica.Config){
 		"another seal": func(c *replica.Config) { c.Seal = newSeal("another") },
 		"another mesh": func(c *replica.Config) { c.MeshID = "mesh-2" },
@@ -178,78 +188,85 @@ func TestForeignFileIsRejectedAndKept(t *testing.T) {
 		change(&cfg)
 		if _, err := replica.Open(cfg); err == nil ||
 			!strings.Contains(err.Error(), "belongs to another mesh, node or seal") {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: Open returned %v, want \"belongs to another mesh, node or seal\"", name, err)
 		}
 	}
-	if got, _ := offline(t, original); got != states[len(states)-1] {
-		t.Errorf("its owner finds %s", got)
+
+	if got, _ := readOffline(t, original); got != states[len(states)-1] {
+		t.Errorf("state with the original configuration = %s, want it unchanged", got)
 	}
 }
 
 func TestDirectoryIsLockedByOneProcess(t *testing.T) {
 	t.Parallel()
-	cfg, _ := filled(t)
+	cfg, _ := populatedReplica(t)
 	r, err := replica.Open(cfg)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer r.Close()
 	if _, err := replica.Open(cfg); !fault.Is(err, fault.Conflict) {
-		t.Errorf("opened twice: %v", err)
+		t.Errorf("second Open: got error %v, want Conflict", err)
 	}
 }
 
-func TestTheFileIsCompacted(t *testing.T) {
+func TestStateFileIsCompacted(t *testing.T) {
 	t.Parallel()
 	s := newStore(t)
 	cfg := config(t.TempDir(), dial(t, serve(t, replica.ServerConfig{Reader: s})))
 	cfg.CompactBytes = 64 << 10
 	r, stop := open(t, cfg)
+
 	for i := range 100 {
 		txntest.Wait(t, r, txntest.Commit(t, s, txntest.Put("k", strings.Repeat(fmt.Sprint(i%10), 4<<10))))
 	}
 	want := dump(t, r)
 	stop()
-	info, err := os.Stat(file(cfg))
+
+	info, err := os.Stat(stateFile(cfg))
 	if err != nil || info.Size() > 2*cfg.CompactBytes {
-		t.Errorf("%d bytes (%v) after 400 KiB of changes to one key", info.Size(), err)
+		t.Errorf("file size = %d bytes (error %v) after 400 KiB of changes to one key, want at most twice CompactBytes",
+			info.Size(), err)
 	}
-	if got, _ := offline(t, cfg); got != want {
+	if got, _ := readOffline(t, cfg); got != want {
 		t.Error("the state differs after compaction and restart")
 	}
 }
 
-// A disk that refuses does not keep a revocation from being applied, and is caught up with once it takes
-// writes again.
+// A failing disk must not keep a revocation from being applied. The replica persists its state once the
+// disk accepts writes again.
 func TestStateIsServedFromMemoryIfDiskFails(t *testing.T) {
 	t.Parallel()
 	s := newStore(t)
 	cfg := config(t.TempDir(), dial(t, serve(t, replica.ServerConfig{Reader: s})))
-	cfg.CompactBytes = 1 // each write makes a new file
+	cfg.CompactBytes = 1 // every write creates a new file
 	blocked := filepath.Join(cfg.Dir, "state.new")
 	if err := os.MkdirAll(blocked, 0o700); err != nil {
 		t.Fatal(err)
 	}
+
 	r, stop := open(t, cfg)
 	txntest.Wait(t, r, txntest.Commit(t, s, txntest.Put("revocation", "1")))
+
 	if err := os.Remove(blocked); err != nil {
 		t.Fatal(err)
 	}
-	waittest.Eventually(t, "the file", func() bool { _, err := os.Stat(file(cfg)); return err == nil })
+	waittest.Eventually(t, "the state file is written", func() bool { _, err := os.Stat(stateFile(cfg)); return err == nil })
+
 	want := dump(t, r)
 	stop()
-	if got, _ := offline(t, cfg); got != want {
-		t.Errorf("persisted %s, want %s", got, want)
+	if got, _ := readOffline(t, cfg); got != want {
+		t.Errorf("persisted state = %s, want %s", got, want)
 	}
 }
 
 const childEnv = "IAPMESH_TEST_REPLICA"
 
-// TestChild is the process that TestKilledInTheMiddleOfWrites kills.
+// TestChild is the child process that TestServedStateSurvivesKillDuringWrites kills.
 func TestChild(t *testing.T) {
 	dir, addr, ok := strings.Cut(os.Getenv(childEnv), "|")
 	if !ok {
-		t.Skip("runs as a child of TestKilledInTheMiddleOfWrites only")
+		t.Skip("runs only as a child process of TestServedStateSurvivesKillDuringWrites")
 	}
 	cfg := config(dir, dial(t, &source{addr: addr}))
 	cfg.CompactBytes = 20 << 10
@@ -262,12 +279,13 @@ func TestChild(t *testing.T) {
 	}
 }
 
-func TestKilledInTheMiddleOfWrites(t *testing.T) {
+func TestServedStateSurvivesKillDuringWrites(t *testing.T) {
 	t.Parallel()
 	s := newStore(t)
 	src := serve(t, replica.ServerConfig{Reader: s})
 	cfg := config(t.TempDir(), dial(t))
 	states := map[store.Revision]string{}
+
 	for round := range 5 {
 		child := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^TestChild$")
 		child.Env = append(os.Environ(), childEnv+"="+cfg.Dir+"|"+src.addr)
@@ -278,19 +296,21 @@ func TestKilledInTheMiddleOfWrites(t *testing.T) {
 		if err := child.Start(); err != nil {
 			t.Fatal(err)
 		}
-		var said store.Revision
+
+		var lastServed store.Revision
 		lines := bufio.NewScanner(out)
 		read := make(chan struct{})
 		enough := make(chan struct{})
 		go func() {
 			defer close(read)
 			for n := 0; lines.Scan(); n++ {
-				fmt.Sscanf(lines.Text(), "has %d.%d", &said.Epoch, &said.Index)
+				fmt.Sscanf(lines.Text(), "has %d.%d", &lastServed.Epoch, &lastServed.Index)
 				if n == 40+10*round {
 					close(enough)
 				}
 			}
 		}()
+
 		for i, killed := 0, false; !killed; i++ {
 			rev := txntest.Commit(t, s, txntest.Put(fmt.Sprint("k/", i%7), strings.Repeat(fmt.Sprint(i%10), 200)))
 			states[rev] = dump(t, s)
@@ -301,16 +321,17 @@ func TestKilledInTheMiddleOfWrites(t *testing.T) {
 				}
 				killed = true
 			case <-read:
-				t.Fatalf("round %d: the child ended by itself, and had served %v", round, said)
+				t.Fatalf("round %d: the child exited before it was killed, after serving revision %v", round, lastServed)
 			default:
 			}
 		}
+
 		<-read
 		_ = child.Wait()
-		got, rev := offline(t, cfg)
-		if rev.Before(said) || got != states[rev] {
-			t.Fatalf("round %d: after kill -9 the state at %v is %.200s, want that of the source; it had served %v",
-				round, rev, got, said)
+		got, rev := readOffline(t, cfg)
+		if rev.Before(lastServed) || got != states[rev] {
+			t.Fatalf("round %d: state at %v after kill -9 = %.200s, want the source's state at a revision of at least %v",
+				round, rev, got, lastServed)
 		}
 	}
 }

@@ -15,14 +15,14 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// A node that is revoked is told so by its own record, whole commits up to that one, and gets nothing after
-// it: otherwise it would go on serving by the last view that it had.
-func TestRevokedNodeReceivesOnlyItsRevocation(t *testing.T) {
+// A revoked node receives all commits up to the one that revokes its own record, and nothing after it.
+// Without that commit, it would keep serving from its last view.
+func TestRevokedNodeReceivesCommitsOnlyUpToItsRevocation(t *testing.T) {
 	t.Parallel()
 	s := newStore(t)
 	src := serve(t, replica.WithLinger(replica.ServerConfig{
 		Reader: s, Own: func(node string) string { return "node/" + node },
-		Recheck: func(node string) error { // by the state of now, which may be ahead of what the stream has sent
+		Recheck: func(node string) error { // checks the current state, which may be ahead of what the stream has sent
 			if e, err := s.Get(context.Background(), "node/"+node); err == nil && string(e.Value) == "revoked" {
 				return fault.New(fault.Denied, "%s is revoked", node)
 			}
@@ -32,40 +32,44 @@ func TestRevokedNodeReceivesOnlyItsRevocation(t *testing.T) {
 			return "v1", func(key string) bool { return !strings.HasPrefix(key, "secret/") }, nil
 		},
 	}, patience))
+
 	r, _ := open(t, config(t.TempDir(), dial(t, src)))
 	txntest.Wait(t, r, txntest.Commit(t, s, txntest.Put("node/node-1", "active")))
+
 	txntest.Commit(t, s, txntest.Put("before", "1", "secret/x", "1"))
-	told := txntest.Commit(t, s, txntest.Put("node/node-1", "revoked", "key", "revoked"))
+	revokedAt := txntest.Commit(t, s, txntest.Put("node/node-1", "revoked", "key", "revoked"))
 	txntest.Commit(t, s, txntest.Put("after", "1"))
-	txntest.Wait(t, r, told)
-	waittest.Eventually(t, "it was cut off and tried again", func() bool { return src.streams.Load() > 2 })
-	if got := dump(t, r); r.Revision() != told || !strings.Contains(got, "revoked") ||
+
+	txntest.Wait(t, r, revokedAt)
+	waittest.Eventually(t, "the replica has been disconnected and has retried", func() bool { return src.streams.Load() > 2 })
+	if got := dump(t, r); r.Revision() != revokedAt || !strings.Contains(got, "revoked") ||
 		!strings.Contains(got, "before") || strings.Contains(got, "secret/x") || strings.Contains(got, "after") {
-		t.Errorf("it holds %s at %v, want all but secrets until %v", got, r.Revision(), told)
+		t.Errorf("replica has %s at revision %v, want everything except secrets, up to revision %v",
+			got, r.Revision(), revokedAt)
 	}
 }
 
-// script is a source that sends what it has, the first and, once the disk is busy with that, the rest, and
-// then turns the node away.
-type script struct {
+// scriptedSource sends its first message, waits until the node's disk is busy writing it, sends the rest,
+// and then denies the node.
+type scriptedSource struct {
 	iapmeshv1.MeshServiceClient
 	grpc.ClientStream
 	messages []*iapmeshv1.Change
 	sent     int
-	busy     chan struct{} // closes once the node's disk is
-	ended    chan struct{} // closes once the node has left
+	busy     chan struct{} // closed once the node's disk is busy
+	ended    chan struct{} // closed once the node has ended the stream
 }
 
-func (s *script) Follow(
+func (s *scriptedSource) Follow(
 	ctx context.Context, _ ...grpc.CallOption,
 ) (grpc.BidiStreamingClient[iapmeshv1.FollowRequest, iapmeshv1.FollowResponse], error) {
 	context.AfterFunc(ctx, func() { close(s.ended) })
 	return s, nil
 }
 
-func (s *script) Send(*iapmeshv1.FollowRequest) error { return nil }
+func (s *scriptedSource) Send(*iapmeshv1.FollowRequest) error { return nil }
 
-func (s *script) Recv() (*iapmeshv1.FollowResponse, error) {
+func (s *scriptedSource) Recv() (*iapmeshv1.FollowResponse, error) {
 	if s.sent == len(s.messages) {
 		return nil, fault.New(fault.Denied, "revoked")
 	}
@@ -77,29 +81,30 @@ func (s *script) Recv() (*iapmeshv1.FollowResponse, error) {
 	return &iapmeshv1.FollowResponse{Message: &iapmeshv1.FollowResponse_Change{Change: m}}, nil
 }
 
-// late is a disk that is busy until the stream has ended.
-type late struct {
+// blockingSeal simulates a disk that is busy until the stream has ended.
+type blockingSeal struct {
 	seal
-	src *script
+	src *scriptedSource
 }
 
-func (l late) Seal(plaintext, context []byte) ([]byte, error) {
+func (l blockingSeal) Seal(plaintext, context []byte) ([]byte, error) {
 	close(l.src.busy)
 	<-l.src.ended
 	return l.seal.Seal(plaintext, context)
 }
 
-// The last that a source sends to a node that it turns away is that it is revoked: a disk that is busy at
-// that moment does not lose it.
+// The last message that a source sends to a denied node is its revocation. The node must not lose that
+// message if its disk is busy at the time.
 func TestChangesReceivedBeforeStreamEndAreApplied(t *testing.T) {
 	t.Parallel()
-	for range 20 { // it may be up to chance
-		messages := append(replica.Parts(reset(3, "a"), "all"), replica.Parts(commit(4, "b", false), "")...)
-		src := &script{messages: messages, busy: make(chan struct{}), ended: make(chan struct{})}
+	for range 20 { // repeat, because the outcome could depend on scheduling
+		messages := append(replica.Parts(resetChange(3, "a"), "all"), replica.Parts(commitChange(4, "b", false), "")...)
+		src := &scriptedSource{messages: messages, busy: make(chan struct{}), ended: make(chan struct{})}
 		left := make(chan struct{})
-		dials := 0 // Run's alone
+		dials := 0 // accessed only by Run's goroutine
+
 		cfg := config(t.TempDir(), dial(t))
-		cfg.Seal = late{newSeal("node"), src}
+		cfg.Seal = blockingSeal{newSeal("node"), src}
 		cfg.Dial = func(context.Context) (iapmeshv1.MeshServiceClient, string, error) {
 			if dials++; dials == 1 {
 				return src, "script", nil
@@ -109,10 +114,11 @@ func TestChangesReceivedBeforeStreamEndAreApplied(t *testing.T) {
 			}
 			return nil, "", fault.New(fault.Denied, "revoked")
 		}
+
 		r, stop := open(t, cfg)
 		<-left
-		if got := r.Revision(); got != at(4) {
-			t.Fatalf("it has %v, and was sent %v", got, at(4))
+		if got := r.Revision(); got != revisionAt(4) {
+			t.Fatalf("replica revision = %v, want %v, the last one sent", got, revisionAt(4))
 		}
 		stop()
 	}

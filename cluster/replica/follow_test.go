@@ -21,8 +21,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// groupScope admits secret/x/… to the nodes that the entry recipient-group/x names, as a control node's view
-// does.
+// groupScope makes secret/x/… visible to the nodes that the entry recipient-group/x names, as a control
+// node's view does.
 func groupScope(
 	s store.Reader,
 ) func(context.Context, string, store.Revision) (string, func(string) bool, error) {
@@ -34,6 +34,7 @@ func groupScope(
 		if err != nil {
 			return "", nil, err
 		}
+
 		version := ""
 		for _, a := range groups {
 			if strings.Contains(string(a.Value), node) {
@@ -54,6 +55,7 @@ func TestSecretIsVisibleOnlyDuringGroupMembership(t *testing.T) {
 	src := serve(t, replica.ServerConfig{Reader: s, Scope: groupScope(s)})
 	cfg := config(t.TempDir(), dial(t, src))
 	r, stop := open(t, cfg)
+
 	secret := func(want string) {
 		t.Helper()
 		e, err := r.Get(t.Context(), "secret/proxies/refresh")
@@ -61,24 +63,26 @@ func TestSecretIsVisibleOnlyDuringGroupMembership(t *testing.T) {
 			t.Fatal(err)
 		}
 		if string(e.Value) != want {
-			t.Fatalf("the secret is %q, want %q", e.Value, want)
+			t.Fatalf("secret = %q, want %q", e.Value, want)
 		}
 	}
+
 	txntest.Commit(t, s, txntest.Put("recipient-group/proxies", "node-2", "secret/proxies/refresh", "one", "route", "1"))
 	txntest.Wait(t, r, txntest.Commit(t, s, txntest.Put("route", "2")))
 	secret("")
 
-	// A commit of which the node may hold nothing is a revision all the same.
+	// A commit that is entirely hidden from the node still advances its revision.
 	txntest.Wait(t, r, txntest.Commit(t, s, txntest.Put("secret/proxies/refresh", "two")))
 	secret("")
 
-	// The entry that makes the node a member is the one that makes the secret visible.
+	// The commit that adds the node to the group also makes the secret visible.
 	txntest.Wait(t, r, txntest.Commit(t, s, txntest.Put("recipient-group/proxies", "node-2 node-1")))
 	secret("two")
 	txntest.Wait(t, r, txntest.Commit(t, s, txntest.Put("secret/proxies/refresh", "three")))
 	secret("three")
 
-	// While the node is away its membership ends: it must not resume with what it may no longer hold.
+	// The membership ends while the node is stopped. The node must not resume with a secret that it may no
+	// longer have.
 	stop()
 	txntest.Commit(t, s, txntest.Put("recipient-group/proxies", "node-2"))
 	rev := txntest.Commit(t, s, txntest.Put("route", "3"))
@@ -88,12 +92,12 @@ func TestSecretIsVisibleOnlyDuringGroupMembership(t *testing.T) {
 		run(t, r.Run)
 		txntest.Wait(t, r, rev)
 		if got := dump(t, r); strings.Contains(got, "secret") || !strings.Contains(got, "route=3") {
-			t.Errorf("state after membership ended: %s", got)
+			t.Errorf("state after the membership ended = %s, want route=3 and no secret", got)
 		}
 	}
 }
 
-// A node whose scope changed at the very revision that it has is told, and so are its watches.
+// If a node's scope changes while its revision stays the same, the node and its watches still get a reset.
 func TestChangedScopeResetsAtSameRevision(t *testing.T) {
 	t.Parallel()
 	s := newStore(t)
@@ -104,9 +108,11 @@ func TestChangedScopeResetsAtSameRevision(t *testing.T) {
 				return version, func(key string) bool { return secrets || !strings.HasPrefix(key, "secret/") }, nil
 			}}
 	}
+
 	without, with := serve(t, scope("without", false)), serve(t, scope("with", true))
 	rotation := dial(t, without)
 	r, _ := open(t, config(t.TempDir(), rotation))
+
 	ctx, cancel := context.WithTimeout(t.Context(), patience)
 	defer cancel()
 	var seen []string
@@ -115,7 +121,7 @@ func TestChangedScopeResetsAtSameRevision(t *testing.T) {
 			t.Fatal(err)
 		}
 		if !c.Reset || c.Revision != rev {
-			t.Fatalf("change %+v, want resets at %v", c, rev)
+			t.Fatalf("change = %+v, want a reset at %v", c, rev)
 		}
 		seen = append(seen, render(c.Entries))
 		if len(seen) == 2 {
@@ -124,8 +130,9 @@ func TestChangedScopeResetsAtSameRevision(t *testing.T) {
 		rotation.add(t, with)
 		without.server.Stop()
 	}
+
 	if strings.Contains(seen[0], "secret") || !strings.Contains(seen[1], "secret") {
-		t.Errorf("resets: %q", seen)
+		t.Errorf("resets = %q, want the secret only in the second", seen)
 	}
 }
 
@@ -135,6 +142,7 @@ func TestResumedStreamDoesNotResendState(t *testing.T) {
 	for i := range 10 {
 		txntest.Commit(t, s, txntest.Put(fmt.Sprintf("k/%d", i), strings.Repeat("v", 100<<10)))
 	}
+
 	src := serve(t, replica.ServerConfig{Reader: s})
 	cfg := config(t.TempDir(), dial(t, src))
 	r, stop := open(t, cfg)
@@ -142,7 +150,7 @@ func TestResumedStreamDoesNotResendState(t *testing.T) {
 	stop()
 	rev := txntest.Commit(t, s, txntest.Put("k", "2"))
 
-	// The second time, everything that arrives is counted.
+	// On the second connection, count the bytes of all entries that are sent.
 	var bytes atomic.Int64
 	server, err := replica.NewServer(replica.ServerConfig{Reader: s, MeshID: mesh,
 		Scope: func(context.Context, string, store.Revision) (string, func(string) bool, error) {
@@ -155,11 +163,12 @@ func TestResumedStreamDoesNotResendState(t *testing.T) {
 		stream grpc.BidiStreamingServer[iapmeshv1.FollowRequest, iapmeshv1.FollowResponse]) error {
 		return server.Follow(node, &countingStream{stream, &bytes})
 	}})
+
 	cfg.Dial = dial(t, counting).Dial
 	r, _ = open(t, cfg)
 	txntest.Wait(t, r, rev)
 	if n := bytes.Load(); n == 0 || n > 1<<10 {
-		t.Errorf("%d bytes of entries were sent to a follower that lacked one", n)
+		t.Errorf("sent %d bytes of entries to a follower that lacked one small entry, want between 1 and 1024", n)
 	}
 }
 
@@ -175,7 +184,7 @@ func (s *countingStream) Send(m *iapmeshv1.FollowResponse) error {
 	return s.BidiStreamingServer.Send(m)
 }
 
-// A state larger than a message arrives whole.
+// A state that is larger than one message must still arrive as a single complete change.
 func TestLargeStateIsSentInChunks(t *testing.T) {
 	t.Parallel()
 	s := newStore(t)
@@ -186,7 +195,7 @@ func TestLargeStateIsSentInChunks(t *testing.T) {
 	r, _ := open(t, config(t.TempDir(), dial(t, serve(t, replica.ServerConfig{Reader: s}))))
 	for c, err := range r.Watch(t.Context(), store.Revision{}) {
 		if err != nil || len(c.Entries) != 12 || c.Revision != rev {
-			t.Fatalf("the first state: %d entries at %v (%v), want 12 at %v", len(c.Entries), c.Revision, err, rev)
+			t.Fatalf("first change has %d entries at %v (error %v), want 12 at %v", len(c.Entries), c.Revision, err, rev)
 		}
 		break
 	}
@@ -198,7 +207,8 @@ func TestSlowFollowerDoesNotBlockOthers(t *testing.T) {
 	src := serve(t, replica.ServerConfig{Reader: s})
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
-	// This one reads how it begins, and then nothing.
+
+	// The slow follower reads the initial state, and then stops reading.
 	f := replica.NewFollower()
 	resets := 0
 	slow, err := client(t, src.addr, "slow").Follow(ctx)
@@ -209,6 +219,7 @@ func TestSlowFollowerDoesNotBlockOthers(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	read := func() {
 		t.Helper()
 		m, err := slow.Recv()
@@ -222,6 +233,7 @@ func TestSlowFollowerDoesNotBlockOthers(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	read()
 	quick, _ := open(t, config(t.TempDir(), dial(t, src)))
 	var rev store.Revision
@@ -229,12 +241,13 @@ func TestSlowFollowerDoesNotBlockOthers(t *testing.T) {
 		rev = txntest.Commit(t, s, txntest.Put("k", strings.Repeat("v", 64<<10), "n", fmt.Sprint(i)))
 		txntest.Wait(t, quick, rev)
 	}
-	// Once it reads, it gets what it missed as one state, and then it is up to date.
+
+	// Once it reads again, it gets the changes that it missed as one reset, and is then up to date.
 	for f.Revision() != rev {
 		read()
 	}
 	if got, want := render(f.Entries()), dump(t, quick); got != want || resets < 2 {
-		t.Errorf("after %d resets the slow follower differs from the quick one", resets)
+		t.Errorf("the slow follower saw %d resets, want at least 2 and the same state as the fast follower", resets)
 	}
 }
 
@@ -245,20 +258,22 @@ func TestFollowerFailsOverToAnotherSource(t *testing.T) {
 	rotation := dial(t, first, second)
 	r, _ := open(t, config(t.TempDir(), rotation))
 	txntest.Wait(t, r, txntest.Commit(t, s, txntest.Put("k", "1")))
+
 	if first.streams.Load() != 1 || second.streams.Load() != 0 {
-		t.Fatalf("streams: %d and %d, want the first source only", first.streams.Load(), second.streams.Load())
+		t.Fatalf("streams at the two sources = %d and %d, want 1 and 0", first.streams.Load(), second.streams.Load())
 	}
+
 	first.server.Stop()
 	start := time.Now()
 	txntest.Wait(t, r, txntest.Commit(t, s, txntest.Put("k", "2")))
 	t.Logf("followed the second source after %v", time.Since(start))
 	if second.streams.Load() == 0 {
-		t.Error("no stream from the second source")
+		t.Error("the second source served no stream, want the follower to fail over to it")
 	}
 }
 
-// silent accepts streams and says nothing.
-func silent(
+// followSilently accepts a stream and never sends anything.
+func followSilently(
 	_ string, stream grpc.BidiStreamingServer[iapmeshv1.FollowRequest, iapmeshv1.FollowResponse],
 ) error {
 	<-stream.Context().Done()
@@ -268,19 +283,21 @@ func silent(
 func TestFollowerLeavesUnresponsiveSource(t *testing.T) {
 	t.Parallel()
 	s := newStore(t)
-	mute := listen(t, &source{follow: silent})
-	var log strings.Builder // Run's alone
+	mute := listen(t, &source{follow: followSilently})
+	var log strings.Builder // written only by Run's goroutine
 	rotation := dial(t, mute)
 	cfg := config(t.TempDir(), rotation)
 	cfg.Silence = time.Second
 	cfg.Logger = slog.New(slog.NewTextHandler(&log, nil))
+
 	r, stop := open(t, cfg)
-	waittest.Eventually(t, "a stream from the silent source", func() bool { return mute.streams.Load() > 0 })
+	waittest.Eventually(t, "the silent source has accepted a stream", func() bool { return mute.streams.Load() > 0 })
 	rotation.add(t, serve(t, replica.ServerConfig{Reader: s}))
 	txntest.Wait(t, r, txntest.Commit(t, s, txntest.Put("k", "1")))
 	stop()
+
 	if !strings.Contains(log.String(), "sent nothing for 1s") {
-		t.Errorf("log: %s", log.String())
+		t.Errorf("log = %s, want it to contain \"sent nothing for 1s\"", log.String())
 	}
 }
 
@@ -292,8 +309,9 @@ func TestStateNeverRollsBack(t *testing.T) {
 	}
 	rev := txntest.Commit(t, ahead, txntest.Put("k", "new"))
 	txntest.Commit(t, behind, txntest.Put("k", "old"))
+
 	good, bad := serve(t, replica.ServerConfig{Reader: ahead}), serve(t, replica.ServerConfig{Reader: behind})
-	// One more source that is behind, and pushes what it has nevertheless.
+	// This source is also behind, but sends its outdated state anyway.
 	old := func(_ string, stream grpc.BidiStreamingServer[iapmeshv1.FollowRequest,
 		iapmeshv1.FollowResponse]) error {
 		entries, at, err := behind.List(stream.Context(), "")
@@ -306,30 +324,34 @@ func TestStateNeverRollsBack(t *testing.T) {
 				return err
 			}
 		}
-		return silent("", stream)
+		return followSilently("", stream)
 	}
+
 	pushy := listen(t, &source{follow: old})
 	rotation := dial(t, good)
 	cfg := config(t.TempDir(), rotation)
-	cfg.Silence = time.Second // for so long a source may be behind
+	cfg.Silence = time.Second // how long the replica waits for a source that is behind
 	r, _ := open(t, cfg)
 	txntest.Wait(t, r, rev)
+
 	rotation.add(t, bad)
 	rotation.add(t, pushy)
 	good.server.Stop()
-	waittest.Eventually(t, "both stale sources were asked, and left", func() bool {
+	waittest.Eventually(t, "the replica has tried and left both stale sources", func() bool {
 		return bad.streams.Load() > 1 && pushy.streams.Load() > 1
 	})
+
 	e, err := r.Get(t.Context(), "k")
 	if err != nil || string(e.Value) != "new" || r.Revision() != rev {
-		t.Errorf("k = %q at %v (%v), want it new at %v", e.Value, r.Revision(), err, rev)
+		t.Errorf("k = %q at revision %v (error %v), want \"new\" at %v", e.Value, r.Revision(), err, rev)
 	}
 }
 
-func TestAnotherMeshIsRefused(t *testing.T) {
+func TestFollowRefusesNodeOfAnotherMesh(t *testing.T) {
 	t.Parallel()
 	s := newStore(t)
 	src := serve(t, replica.ServerConfig{Reader: s, MeshID: "mesh-2"})
+
 	stream, err := client(t, src.addr, "node-1").Follow(t.Context())
 	if err == nil {
 		err = stream.Send(
@@ -339,16 +361,17 @@ func TestAnotherMeshIsRefused(t *testing.T) {
 		_, err = stream.Recv()
 	}
 	if err := fault.FromStatus(err); !fault.Is(err, fault.Invalid) || !strings.Contains(err.Error(), "mesh-2") {
-		t.Errorf("following another mesh: %v", err)
+		t.Errorf("Follow at another mesh: got error %v, want Invalid that names mesh-2", err)
 	}
+
 	r, _ := open(t, config(t.TempDir(), dial(t, src)))
-	waittest.Eventually(t, "it was asked", func() bool { return src.streams.Load() > 2 })
+	waittest.Eventually(t, "the replica has tried the source several times", func() bool { return src.streams.Load() > 2 })
 	if !r.Revision().IsZero() {
-		t.Errorf("a state of another mesh was taken: %v", r.Revision())
+		t.Errorf("replica revision = %v, want no state from another mesh", r.Revision())
 	}
 }
 
-func TestARefusedNodeIsCutOff(t *testing.T) {
+func TestRevokedFollowerIsDisconnected(t *testing.T) {
 	t.Parallel()
 	s := newStore(t)
 	var refused atomic.Bool
@@ -358,19 +381,21 @@ func TestARefusedNodeIsCutOff(t *testing.T) {
 		}
 		return nil
 	}})
+
 	r, _ := open(t, config(t.TempDir(), dial(t, src)))
 	rev := txntest.Commit(t, s, txntest.Put("k", "1"))
 	txntest.Wait(t, r, rev)
+
 	refused.Store(true)
 	txntest.Commit(t, s, txntest.Put("k", "2"))
-	waittest.Eventually(t, "it was cut off and tried again", func() bool { return src.streams.Load() > 2 })
+	waittest.Eventually(t, "the replica has been disconnected and has retried", func() bool { return src.streams.Load() > 2 })
 	if r.Revision() != rev {
-		t.Errorf("a revoked node has %v, want no more than %v", r.Revision(), rev)
+		t.Errorf("revision of the revoked node = %v, want it to stay at %v", r.Revision(), rev)
 	}
 }
 
 // After etcd was restored, the server learns only while it waits in Scope that the node's record is gone.
-func TestForgottenNodeGetsNoReset(t *testing.T) {
+func TestNodeWithoutRecordGetsNoState(t *testing.T) {
 	t.Parallel()
 	s := newStore(t)
 	txntest.Commit(t, s, txntest.Put("k", "1"))
@@ -389,9 +414,9 @@ func TestForgottenNodeGetsNoReset(t *testing.T) {
 		}})
 
 	r, _ := open(t, config(t.TempDir(), dial(t, src)))
-	waittest.Eventually(t, "it was cut off and tried again", func() bool { return src.streams.Load() > 2 })
+	waittest.Eventually(t, "the replica has been disconnected and has retried", func() bool { return src.streams.Load() > 2 })
 	if !r.Revision().IsZero() {
-		t.Errorf("a forgotten node received the state at %v", r.Revision())
+		t.Errorf("a node without a record received the state at %v, want none", r.Revision())
 	}
 }
 
@@ -399,6 +424,7 @@ func TestPongsReportAgeAndLeader(t *testing.T) {
 	t.Parallel()
 	s := newStore(t)
 	rev := txntest.Commit(t, s, txntest.Put("k", "1"))
+
 	type pong struct {
 		asked time.Time
 		at    store.Revision
@@ -411,6 +437,7 @@ func TestPongsReportAgeAndLeader(t *testing.T) {
 		Reader: s, Age: func() (time.Duration, bool) { return 1500*time.Millisecond + 1, known.Load() },
 		Leader: func() (string, string) { return "control-1", "192.0.2.1:7443" },
 	})
+
 	now := time.Date(2026, 11, 23, 12, 0, 0, 0, time.UTC)
 	cfg := config(t.TempDir(), dial(t, src))
 	cfg.Now = func() time.Time { return now }
@@ -419,27 +446,30 @@ func TestPongsReportAgeAndLeader(t *testing.T) {
 		defer mu.Unlock()
 		pongs = append(pongs, pong{asked, at, age})
 	}
+
 	r, _ := open(t, cfg)
-	waittest.Eventually(t, "a leader", func() bool {
+	waittest.Eventually(t, "the replica knows the leader", func() bool {
 		id, addr := r.Leader()
 		return id == "control-1" &&
 			addr == "192.0.2.1:7443"
 	})
+
 	mu.Lock()
 	if len(pongs) > 0 {
-		t.Errorf("an answer without an age was passed on: %+v", pongs)
+		t.Errorf("OnPong was called for pongs without an age: %+v, want no calls", pongs)
 	}
 	mu.Unlock()
+
 	known.Store(true)
-	waittest.Eventually(t, "an answer", func() bool { mu.Lock(); defer mu.Unlock(); return len(pongs) > 0 })
+	waittest.Eventually(t, "OnPong has been called", func() bool { mu.Lock(); defer mu.Unlock(); return len(pongs) > 0 })
 	mu.Lock()
 	defer mu.Unlock()
 	if want := (pong{now, rev, 1501 * time.Millisecond}); pongs[0] != want {
-		t.Errorf("answer %+v, want %+v: an age is rounded up", pongs[0], want)
+		t.Errorf("pong = %+v, want %+v with the age rounded up", pongs[0], want)
 	}
 }
 
-// A node's second stream ends its first, so that a connection that died unnoticed costs nothing.
+// A node's second stream closes its first, so that a connection that died unnoticed holds no resources.
 func TestNewStreamClosesOldStream(t *testing.T) {
 	t.Parallel()
 	src := serve(t, replica.ServerConfig{Reader: newStore(t)})
@@ -457,13 +487,15 @@ func TestNewStreamClosesOldStream(t *testing.T) {
 		}
 		return stream
 	}
+
 	first := begin()
 	begin()
 	var err error
 	for err == nil {
 		_, err = first.Recv()
 	}
+
 	if !fault.Is(fault.FromStatus(err), fault.Unavailable) || errors.Is(err, context.Canceled) {
-		t.Errorf("the first stream ended with %v", err)
+		t.Errorf("the first stream ended with error %v, want Unavailable", err)
 	}
 }

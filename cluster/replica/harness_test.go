@@ -26,12 +26,12 @@ import (
 )
 
 const (
-	patience = 2 * time.Minute // bounds every wait; a test that works never reaches it
-	history  = 32              // small, so that the suite outruns it quickly
+	patience = 2 * time.Minute // timeout for every wait; a passing test never reaches it
+	history  = 32              // small, so that the tests quickly exceed the retained history
 	mesh     = "mesh-1"
 )
 
-// seal is AES-256-GCM under a key that the name stands for.
+// seal encrypts with AES-256-GCM under a key that is derived from a name.
 type seal struct{ cipher.AEAD }
 
 func newSeal(name string) seal {
@@ -56,32 +56,34 @@ func (s seal) Open(sealed, context []byte) ([]byte, error) {
 	return s.AEAD.Open(nil, nil, sealed, context)
 }
 
-type tcp struct{ net.Listener }
+type tcpTransport struct{ net.Listener }
 
-func (tcp) Dial(_, addr string, timeout time.Duration) (net.Conn, error) {
+func (tcpTransport) Dial(_, addr string, timeout time.Duration) (net.Conn, error) {
 	return net.DialTimeout("tcp", addr, timeout)
 }
 
-// newStore runs an engine of one member.
+// newStore runs a single-member Raft store.
 func newStore(t testing.TB) *raftstore.Store {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	s, err := raftstore.Open(raftstore.Config{
-		Dir: t.TempDir(), NodeID: "control-1", Transport: tcp{l}, Seal: newSeal("store"), Bootstrap: true,
+		Dir: t.TempDir(), NodeID: "control-1", Transport: tcpTransport{l}, Seal: newSeal("store"), Bootstrap: true,
 		Heartbeat: 300 * time.Millisecond, History: history, DiskStall: time.Hour,
 	})
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	run(t, s.Run)
-	waittest.Eventually(t, "a leader", func() bool { return s.QuorumRound(t.Context()) == nil })
+	waittest.Eventually(t, "the store has a leader", func() bool { return s.QuorumRound(t.Context()) == nil })
 	return s
 }
 
-// run runs f until the returned function is called or the test ends, and waits for it.
+// run runs f until the returned function is called or the test ends, and then waits for f to return.
 func run(t testing.TB, f func(context.Context) error) (stop func()) {
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan error, 1)
@@ -89,20 +91,20 @@ func run(t testing.TB, f func(context.Context) error) (stop func()) {
 	stop = sync.OnceFunc(func() {
 		cancel()
 		if err := <-done; err != nil {
-			t.Errorf("run: %v", err)
+			t.Errorf("Run returned an unexpected error: %v", err)
 		}
 	})
 	t.Cleanup(stop)
 	return stop
 }
 
-// source is a control node as followers see it.
+// source is the part of a control node that serves followers.
 type source struct {
 	iapmeshv1.UnimplementedMeshServiceServer
 	addr   string
 	follow func(node string, stream grpc.BidiStreamingServer[iapmeshv1.FollowRequest,
 		iapmeshv1.FollowResponse]) error
-	streams atomic.Int32 // ever begun
+	streams atomic.Int32 // number of streams that were ever opened
 	server  *grpc.Server
 }
 
@@ -114,7 +116,7 @@ func (s *source) Follow(
 	return s.follow(strings.Join(md.Get("node"), ""), stream)
 }
 
-// serve starts a source; without a configuration's scope, everybody may hold everything.
+// serve starts a source. If cfg has no Scope, every node may see every key.
 func serve(t testing.TB, cfg replica.ServerConfig) *source {
 	t.Helper()
 	if cfg.MeshID == "" {
@@ -125,6 +127,7 @@ func serve(t testing.TB, cfg replica.ServerConfig) *source {
 			return "all", func(string) bool { return true }, nil
 		}
 	}
+
 	server, err := replica.NewServer(cfg)
 	if err != nil {
 		t.Fatal(err)
@@ -138,6 +141,7 @@ func listen(t testing.TB, s *source) *source {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	s.addr = l.Addr().String()
 	s.server = grpc.NewServer(grpc.StreamInterceptor(fault.StreamServer))
 	iapmeshv1.RegisterMeshServiceServer(s.server, s)
@@ -161,30 +165,30 @@ func client(t testing.TB, addr, node string) iapmeshv1.MeshServiceClient {
 	return iapmeshv1.NewMeshServiceClient(conn)
 }
 
-// rotation dials sources in turn.
-type rotation struct {
+// roundRobinDialer dials the sources in turn.
+type roundRobinDialer struct {
 	mu      sync.Mutex
 	clients []iapmeshv1.MeshServiceClient
 	addrs   []string
 	next    int
 }
 
-func dial(t testing.TB, sources ...*source) *rotation {
-	r := &rotation{}
+func dial(t testing.TB, sources ...*source) *roundRobinDialer {
+	r := &roundRobinDialer{}
 	for _, s := range sources {
 		r.add(t, s)
 	}
 	return r
 }
 
-func (r *rotation) add(t testing.TB, s *source) {
+func (r *roundRobinDialer) add(t testing.TB, s *source) {
 	c := client(t, s.addr, "node-1")
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.clients, r.addrs = append(r.clients, c), append(r.addrs, s.addr)
 }
 
-func (r *rotation) Dial(context.Context) (iapmeshv1.MeshServiceClient, string, error) {
+func (r *roundRobinDialer) Dial(context.Context) (iapmeshv1.MeshServiceClient, string, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if len(r.clients) == 0 {
@@ -195,9 +199,9 @@ func (r *rotation) Dial(context.Context) (iapmeshv1.MeshServiceClient, string, e
 	return r.clients[i], r.addrs[i], nil
 }
 
-// config is a replica's that leaves no source for its silence: a loaded machine is silent for a second now
-// and then.
-func config(dir string, r *rotation) replica.Config {
+// config returns a replica configuration with a long Silence timeout, because a loaded machine occasionally
+// pauses for a second.
+func config(dir string, r *roundRobinDialer) replica.Config {
 	return replica.Config{Dir: dir, Seal: newSeal("node"), MeshID: mesh, Dial: r.Dial, History: history,
 		PingEvery: 50 * time.Millisecond, Silence: patience}
 }
@@ -212,12 +216,12 @@ func open(t testing.TB, cfg replica.Config) (r *replica.Replica, stop func()) {
 	return r, run(t, r.Run)
 }
 
-// dump shows the whole state as key=value@revision.
+// dump formats the whole state as key=value@revision.
 func dump(t testing.TB, r store.Reader) string {
 	t.Helper()
 	entries, _, err := r.List(t.Context(), "")
 	if err != nil {
-		t.Fatalf("list: %v", err)
+		t.Fatalf("List failed: %v", err)
 	}
 	return render(entries)
 }

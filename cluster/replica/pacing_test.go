@@ -47,7 +47,8 @@ func (s *memoryStream) ping() {
 	s.requests <- &iapmeshv1.FollowRequest{Message: &iapmeshv1.FollowRequest_Ping{Ping: &iapmeshv1.Ping{Nonce: 1}}}
 }
 
-// received describes the messages since its last call: "pong", or the index of a commit and its keys.
+// received describes the messages since its last call. Each is either "pong", or a commit's index followed
+// by its keys.
 func (s *memoryStream) received() (messages []string) {
 	synctest.Wait()
 	for len(s.responses) > 0 {
@@ -193,7 +194,7 @@ func TestCommitIsTrimmedOnceForAllFollowers(t *testing.T) {
 		f := startFleet(t, largeFleet)
 		f.commit("a", "b")
 		if got := f.trims.Load(); got != 2 {
-			t.Errorf("two entries were trimmed %d times", got)
+			t.Errorf("Trim was called %d times for two entries, want 2 regardless of the number of followers", got)
 		}
 	})
 }

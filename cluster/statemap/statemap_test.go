@@ -20,8 +20,8 @@ func write(m *statemap.Map, index uint64, key string) {
 	m.Publish(txn.Commit(at(index)), []store.Change{{Revision: at(index), Entries: changed}})
 }
 
-// whole publishes a state that no change leads to.
-func whole(m *statemap.Map, index uint64, keys ...string) {
+// replaceState publishes a whole new state, without a change that leads to it.
+func replaceState(m *statemap.Map, index uint64, keys ...string) {
 	txn := statemap.NewTxn()
 	txn.Write(entries(keys), nil, at(index))
 	m.Publish(txn.Commit(at(index)), nil)
@@ -34,11 +34,13 @@ func entries(keys []string) (list []store.Entry) {
 	return list
 }
 
-// watch pulls changes one by one, as reset or commit with revision and keys.
+// watch starts a watch, and returns a function that yields its next change as text: "reset" if it is one,
+// the revision, and the keys.
 func watch(t *testing.T, m *statemap.Map, after store.Revision) (next func() string) {
 	changes := make(chan string)
 	ctx, cancel := context.WithCancel(t.Context())
 	t.Cleanup(cancel)
+
 	go func() {
 		for c, err := range m.Watch(ctx, after) {
 			s := fmt.Sprint(c.Revision)
@@ -64,7 +66,7 @@ func wantNext(t *testing.T, next func() string, want ...string) {
 	t.Helper()
 	for _, w := range want {
 		if got := next(); got != w {
-			t.Fatalf("change %q, want %q", got, w)
+			t.Fatalf("next change = %q, want %q", got, w)
 		}
 	}
 }
@@ -73,27 +75,31 @@ func TestNewMapHasNoState(t *testing.T) {
 	t.Parallel()
 	m := statemap.New(store.Revision{}, 8)
 	if _, err := m.Get(t.Context(), "a"); !fault.Is(err, fault.Unavailable) {
-		t.Errorf("get: %v", err)
+		t.Errorf("Get without a state: got error %v, want Unavailable", err)
 	}
 	if _, _, err := m.List(t.Context(), ""); !fault.Is(err, fault.Unavailable) {
-		t.Errorf("list: %v", err)
+		t.Errorf("List without a state: got error %v, want Unavailable", err)
 	}
+
 	next := watch(t, m, store.Revision{})
-	whole(m, 3, "a", "b")
+	replaceState(m, 3, "a", "b")
 	wantNext(t, next, "reset 1.3 a b")
 }
 
-// A state that is replaced at its own revision reaches whoever had the old one, and nobody twice.
-func TestAReplacedStateResetsAtItsRevision(t *testing.T) {
+// If the state is replaced at the same revision, every watch that saw the old state gets the new one
+// exactly once.
+func TestReplacedStateResetsWatchesAtSameRevision(t *testing.T) {
 	t.Parallel()
 	m := statemap.New(at(1), 8)
 	write(m, 2, "a")
 	began, caughtUp := watch(t, m, store.Revision{}), watch(t, m, at(1))
 	wantNext(t, began, "reset 1.2 a")
 	wantNext(t, caughtUp, "1.2 a")
-	whole(m, 2, "a", "b")
+
+	replaceState(m, 2, "a", "b")
 	wantNext(t, began, "reset 1.2 a b")
 	wantNext(t, caughtUp, "reset 1.2 a b")
+
 	write(m, 3, "c")
 	wantNext(t, began, "1.3 c")
 	wantNext(t, caughtUp, "1.3 c")
@@ -109,7 +115,7 @@ func TestHistoryIsBounded(t *testing.T) {
 	wantNext(t, watch(t, m, at(3)), "reset 1.7 k0 k1 k2 k3 k4 k5")
 	wantNext(t, watch(t, m, store.Revision{Epoch: 0, Index: 6}), "reset 1.7 k0 k1 k2 k3 k4 k5")
 
-	// Large changes are forgotten sooner: 32 MiB are kept.
+	// Large changes are evicted sooner, because the history keeps at most 32 MiB.
 	large := statemap.New(at(1), 100)
 	for i := range uint64(4) {
 		txn := large.Current().Edit()
@@ -127,17 +133,19 @@ func TestCloseEndsWatchesAndWaits(t *testing.T) {
 	next := watch(t, m, at(2))
 	waiting := make(chan error)
 	go func() { waiting <- m.Wait(t.Context(), at(9)) }()
+
 	m.Close()
 	wantNext(t, next, fault.Unavailable.String())
 	if err := <-waiting; !fault.Is(err, fault.Unavailable) {
-		t.Errorf("wait: %v", err)
+		t.Errorf("Wait after Close: got error %v, want Unavailable", err)
 	}
 	if e, err := m.Get(t.Context(), "a"); err != nil || e.Revision != at(2) {
-		t.Errorf("get: %+v, %v", e, err)
+		t.Errorf("Get after Close = %+v, %v; want the entry at revision 1.2", e, err)
 	}
 }
 
-// Two leaders wrote under the same indexes: the mesh has lost what the first one wrote after 3.109.
+// Two leaders wrote at the same indexes: the mesh has lost everything that the leader of term 3 wrote after
+// index 109.
 func TestWatchResumesOnlyWithinSameHistory(t *testing.T) {
 	t.Parallel()
 	m := statemap.New(store.Revision{Epoch: 1, Term: 3, Index: 99}, 100)
@@ -147,17 +155,18 @@ func TestWatchResumesOnlyWithinSameHistory(t *testing.T) {
 		changed := txn.Write([]store.Entry{{Key: fmt.Sprint(i)}}, nil, at)
 		m.Publish(txn.Commit(at), []store.Change{{Revision: at, Entries: changed}})
 	}
+
 	for after, reset := range map[store.Revision]bool{
 		{Epoch: 1, Term: 3, Index: 99}:   false,
 		{Epoch: 1, Term: 3, Index: 105}:  false,
 		{Epoch: 1, Term: 4, Index: 112}:  false,
 		{Epoch: 1, Index: 112}:           false, // written before revisions had a term
-		{Epoch: 1, Term: 3, Index: 115}:  true,  // its end is lost
+		{Epoch: 1, Term: 3, Index: 115}:  true,  // this revision is in the lost part of the history
 		{Epoch: 1, Term: 3, Index: 5000}: true,
 	} {
 		for c, err := range m.Watch(t.Context(), after) {
 			if err != nil || c.Reset != reset {
-				t.Errorf("after %s: reset %v, %v, want %v", after.Exact(), c.Reset, err, reset)
+				t.Errorf("watch after %s: Reset = %v, error %v; want Reset = %v", after.Exact(), c.Reset, err, reset)
 			}
 			break
 		}
@@ -167,8 +176,9 @@ func TestWatchResumesOnlyWithinSameHistory(t *testing.T) {
 func TestListIsInKeyOrderAndByPrefix(t *testing.T) {
 	t.Parallel()
 	m := statemap.New(at(1), 8)
-	whole(m, 2, "node/a", "node/a/b", "node/b", "node0", "node", "nodf", "m", "node/é", "node/\U0010ffff", "node/A",
+	replaceState(m, 2, "node/a", "node/a/b", "node/b", "node0", "node", "nodf", "m", "node/é", "node/\U0010ffff", "node/A",
 		"Node/a", "node.x")
+
 	for prefix, want := range map[string]string{
 		"":         "[Node/a m node node.x node/A node/a node/a/b node/b node/é node/\U0010ffff node0 nodf]",
 		"node/":    "[node/A node/a node/a/b node/b node/é node/\U0010ffff]",
@@ -182,7 +192,7 @@ func TestListIsInKeyOrderAndByPrefix(t *testing.T) {
 			got = append(got, e.Key)
 		}
 		if err != nil || revision != at(2) || fmt.Sprint(got) != want {
-			t.Errorf("list %q at %s: %v, want %s; %v", prefix, revision, got, want, err)
+			t.Errorf("List(%q) at %s = %v, want %s; error: %v", prefix, revision, got, want, err)
 		}
 	}
 }
@@ -195,6 +205,7 @@ func TestWatchNeverYieldsOlderState(t *testing.T) {
 	write(m, 3, "b")
 	write(m, 4, "c")
 	wantNext(t, ahead, "1.4 c")
+
 	next := store.Revision{Epoch: 2, Index: 2}
 	txn := m.Current().Edit()
 	txn.Put(store.Entry{Key: "d"})
@@ -209,7 +220,7 @@ func TestWatchStopsWhenContextIsDone(t *testing.T) {
 	cancel()
 	for c, err := range m.Watch(ctx, at(1)) {
 		if !errors.Is(err, context.Canceled) {
-			t.Errorf("it yields %+v, %v, want the context's error", c, err)
+			t.Errorf("Watch yielded %+v, %v; want context.Canceled", c, err)
 		}
 	}
 }

@@ -69,12 +69,12 @@ func Run(t *testing.T, open func(t *testing.T) Harness) {
 		{"hostile sizes", testHostileSizes},
 		{"the largest commit", testLargestCommit},
 		{"the caller keeps its buffers", testCallerKeepsBuffers},
-		{"a commit with a finished context writes nothing", testFinishedContext},
+		{"a commit with a finished context writes nothing", testCanceledContext},
 		{"sync then wait is linearizable", testSyncIsLinearizable},
 		{"revisions grow across a restart", testRevisionsGrowAcrossRestart},
 		{"lead gives a term that commits", testLeadCommits},
 		{"lead ends with its context", testLeadEnds},
-		{"lead seeks again when f returns", testLeadSeeksAgain},
+		{"lead seeks again when f returns", testLeadRestartsAfterReturn},
 		{"an old term is fenced", testOldTermIsFenced},
 		{"records are kept beside the map", testRecords},
 		{"a watch names the changed records", testWatchRecords},
@@ -98,7 +98,7 @@ func RunReader(t *testing.T, open func(t *testing.T) ReaderHarness) {
 		{"watch from nothing resets first", testWatchFromNothing},
 		{"watch shows deletions", testWatchShowsDeletions},
 		{"watches see whole commits in order", testWatchesSeeWholeCommits},
-		{"watch after forgotten history resets", testForgotten},
+		{"watch after forgotten history resets", testWatchAfterDiscardedHistory},
 		{"watch ends when the reader closes", testWatchEndsOnClose},
 		{"a restart keeps the state", testRestartKeepsState},
 	} {
@@ -125,7 +125,7 @@ func mustCommit(t *testing.T, commit committer, txn store.Txn) store.Revision {
 		t.Fatalf("commit: %v", err)
 	}
 	if rev.IsZero() {
-		t.Fatal("commit: the revision is zero")
+		t.Fatal("Commit returned the zero revision, want a real one")
 	}
 	return rev
 }

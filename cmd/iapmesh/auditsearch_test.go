@@ -10,10 +10,10 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// noWarning matches standard error if it has nothing but the notice of a slow call.
+// noWarning matches standard error if it contains nothing but the notice about a slow call.
 const noWarning = `\A(?:waiting.*\n)*\z`
 
-func TestKeySearchCoversEveryKeyOfAName(t *testing.T) {
+func TestAuditSearchByKeyNameCoversAllKeysWithThatName(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -28,22 +28,22 @@ func TestKeySearchCoversEveryKeyOfAName(t *testing.T) {
 	mesh.RevokeKey(leaked, iapmeshv1.Cascade_CASCADE_KEEP)
 	mesh.RevokeKey(successor, iapmeshv1.Cascade_CASCADE_KEEP)
 	if err := mesh.TryJoin("intruder", "edge"); err == nil {
-		t.Fatal("a node joined with a revoked key")
+		t.Fatal("a node joined with a revoked key, want it refused")
 	}
 	line.eventually([]string{"1 join refused"}, "trace", "key", leaked)
 
 	reissued := mesh.IssueKey("edge", nil).ID
-	line.eventuallyNotes(0, "omits 2 unrelated keys", "trace", "key", "edge")
+	line.eventuallyStderr(0, "omits 2 unrelated keys", "trace", "key", "edge")
 
 	want := []string{"action=key.issue", "action=key.rotate", "action=key.revoke", "deny  key/" + leaked,
 		"key=" + successor, "key=" + reissued}
 	line.eventually(want, "query", "audit", "--key", "edge")
 	line.eventually(want, "query", "audit", "edge")
-	line.eventuallyNotes(0, noWarning, "query", "audit", "--key", "edge")
+	line.eventuallyStderr(0, noWarning, "query", "audit", "--key", "edge")
 
 	out := line.eventually([]string{reissued}, "query", "audit", "--key", reissued)
 	if strings.Contains(out, leaked) {
-		t.Errorf("a search by ID shows another key:\n%s", out)
+		t.Errorf("a search by key ID also shows another key of the same name, want only the reissued key:\n%s", out)
 	}
 
 	// A restore without a surviving control plane loses the keys that are newer than the snapshot. Only
@@ -55,13 +55,13 @@ func TestKeySearchCoversEveryKeyOfAName(t *testing.T) {
 	region.Start()
 	mesh.Confirm()
 	if kept := mesh.Keys("edge"); len(kept) > 0 {
-		t.Fatalf("the restored keyring has %v", kept)
+		t.Fatalf("keys named edge after the restore = %v, want none", kept)
 	}
 	line.eventually(want, "query", "audit", "--key", "edge")
 	line.eventually(want, "query", "audit", "edge")
 }
 
-func TestSearchForUserAndChanges(t *testing.T) {
+func TestAuditQueryFiltersByUserAndKind(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -78,12 +78,12 @@ func TestSearchForUserAndChanges(t *testing.T) {
 	line.eventually([]string{"action=key.issue", "action=key.rotate", "action=revoke.user"},
 		"query", "audit", "--kind", "change")
 	if out, _ := line.run("query", "audit", "--kind", "admin"); strings.Contains(out, "action=key.rotate") {
-		t.Errorf("--kind admin shows a rotation:\n%s", out)
+		t.Errorf("--kind admin shows a key rotation, want it omitted:\n%s", out)
 	}
 
-	line.eventuallyNotes(0, noWarning, "query", "audit", "--kind", "change", "--region", "eu-west")
-	line.eventuallyNotes(0, `warning: unknown kind "signin": did you mean "sign_in"`,
+	line.eventuallyStderr(0, noWarning, "query", "audit", "--kind", "change", "--region", "eu-west")
+	line.eventuallyStderr(0, `warning: unknown kind "signin": did you mean "sign_in"`,
 		"query", "audit", "--kind", "signin")
-	line.eventuallyNotes(0, `warning: unknown region "eu-wset": did you mean "eu-west"`,
+	line.eventuallyStderr(0, `warning: unknown region "eu-wset": did you mean "eu-west"`,
 		"query", "audit", "--region", "eu-wset", "-o", "json")
 }

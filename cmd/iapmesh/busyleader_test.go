@@ -57,7 +57,7 @@ func (*busyLeader) GetNode(_ context.Context, req *v1.GetNodeRequest) (*v1.GetNo
 		Node: &v1.Node{Id: req.Node, Addresses: &v1.Addresses{Mesh: req.Node + ".example.com:7443"}}}}, nil
 }
 
-// RevokeKey lets the first call time out.
+// RevokeKey makes its first call time out.
 func (b *busyLeader) RevokeKey(ctx context.Context, _ *v1.RevokeKeyRequest) (*v1.RevokeKeyResponse, error) {
 	if b.revocations.Add(1) == 1 {
 		return nil, timeOut(ctx)
@@ -66,7 +66,7 @@ func (b *busyLeader) RevokeKey(ctx context.Context, _ *v1.RevokeKeyRequest) (*v1
 	return &v1.RevokeKeyResponse{Key: key, Blast: &v1.BlastRadius{}}, nil
 }
 
-// GetKey lets the first call time out.
+// GetKey makes its first call time out.
 func (b *busyLeader) GetKey(ctx context.Context, _ *v1.GetKeyRequest) (*v1.GetKeyResponse, error) {
 	if b.lookups.Add(1) == 1 {
 		return nil, timeOut(ctx)
@@ -86,15 +86,16 @@ func TestAdviceOnLaggingNodesNeedsNoFullStatus(t *testing.T) {
 	leader := &busyLeader{}
 	status, output := leader.run(t, "revoke node n-2 --timeout 5m")
 	if status != 0 || leader.fullStatuses.Load() > 0 || !strings.Contains(output, ",n-1.example.com:7443") {
-		t.Errorf("status %d after %d full statuses, with:\n%s", status, leader.fullStatuses.Load(), output)
+		t.Errorf("exit status = %d after %d full status requests, want 0, none, and the lagging node's address; output:\n%s",
+			status, leader.fullStatuses.Load(), output)
 	}
 }
 
-func TestCascadeOutlastsOneSlowLookup(t *testing.T) {
+func TestCascadeSurvivesOneTimedOutLookup(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
 	if status, output := new(busyLeader).run(t, "revoke key fleet --cascade kill --timeout 10s"); status != 0 {
-		t.Errorf("status %d, with:\n%s", status, output)
+		t.Errorf("exit status = %d, want 0; output:\n%s", status, output)
 	}
 }

@@ -17,28 +17,32 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// doctorSays runs doctor until it exits with the status and has all these checks: the result, the area, the
-// object, the nodes and the beginning of the cause. On a busy machine, a node may miss its time.
+// doctorSays runs doctor until it exits with the given status and reports all wanted checks. Each check is
+// written as its result, area, object, nodes and the start of its cause. It retries because a node may miss
+// the deadline on a busy machine.
 func (c *commandLine) doctorSays(status int, want ...string) (got string) {
 	c.t.Helper()
 	defer func() {
 		if c.t.Failed() {
-			c.t.Logf("the last checks:\n%s", got)
+			c.t.Logf("last checks that doctor reported:\n%s", got)
 		}
 	}()
+
 	c.mesh.Eventually(fmt.Sprintf("doctor exits with %d and says %q", status, want), func() bool {
 		out, exit := c.run("doctor", "-o", "json")
 		var answer iapmeshv1.DiagnoseResponse
 		if err := protojson.Unmarshal([]byte(out), &answer); err != nil {
-			c.t.Fatalf("%v: %s", err, out)
+			c.t.Fatalf("doctor's output is not valid JSON: %v: %s", err, out)
 		}
+
 		got = ""
 		for _, check := range answer.Checks {
 			if check.Code == "" || check.Code == "unclassified" {
-				c.t.Errorf("no code: %v", check)
+				c.t.Errorf("check %v has no specific code, want one", check)
 			}
 			got += fmt.Sprintf("%s %s %s %v %s\n", cli.EnumText(check.Result), check.Area, check.Object, check.Nodes, check.Cause)
 		}
+
 		for _, line := range want {
 			if !strings.Contains(got, line) {
 				return false
@@ -49,7 +53,7 @@ func (c *commandLine) doctorSays(status int, want ...string) (got string) {
 	return got
 }
 
-func TestDoctorFindsTheMistakesOfASetUp(t *testing.T) {
+func TestDoctorReportsConfigurationMistakes(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -59,11 +63,11 @@ func TestDoctorFindsTheMistakesOfASetUp(t *testing.T) {
 		"ok identity providers client secret at dev [eu-west/eu-west-1]", "ok upstreams upstream http://127.0.0.1",
 		"not-checked certificates", "ok warnings the configuration", "ok nodes HTTPS listener of node eu-west-1")
 	if out, status := cli.viewer().run("doctor"); status != 1 || out != "" {
-		t.Errorf("a viewer: status %d: %s", status, out)
+		t.Errorf("doctor as a viewer: exit status = %d, output = %s; want 1 and no output", status, out)
 	}
 
 	elsewhere := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {
-		t.Error("a redirect was followed")
+		t.Error("doctor followed an upstream's redirect, want it not followed")
 	}))
 	defer elsewhere.Close()
 	moved := httptest.NewServer(http.RedirectHandler(elsewhere.URL+"/authorize?client_id=app", http.StatusFound))
@@ -73,16 +77,19 @@ func TestDoctorFindsTheMistakesOfASetUp(t *testing.T) {
 		return fmt.Sprintf("---\nkind: Route\nname: %s\nhosts: [other.localhost]\npath: /%[1]s\nidentity_providers: [dev]\n"+
 			"upstreams: [{url: %q}]\nallow: [{authenticated: true}]\n", name, url)
 	}
+
 	const wrong = "a-wrong-client-secret"
 	file := filepath.Join(t.TempDir(), "secret")
 	if err := os.WriteFile(file, []byte(wrong), 0o600); err != nil {
 		t.Fatal(err)
 	}
 	cli.eventually(nil, "secret", "set", "dev-client", "--file", file, "--wait")
+
 	mesh.Apply(strings.ReplaceAll(mesh.Configuration(), nodetest.SignInHost, "new.localhost") +
 		route("down", "http://127.0.0.1:1") + route("moved", moved.URL) + route("tls", untrusted.URL) +
 		route("checked", moved.URL) + "health: /healthz\n" +
 		"---\n{kind: Route, name: shut, hosts: [other.localhost], answer: {status: 200}, allow: [{groups: [dev/finance]}]}")
+
 	const from = " [eu-west/eu-west-1] "
 	got := cli.doctorSays(1,
 		"finding identity providers client secret at dev"+from+"it rejects client iapmesh with the client secret",
@@ -94,12 +101,12 @@ func TestDoctorFindsTheMistakesOfASetUp(t *testing.T) {
 		"ok upstreams upstream "+moved.URL+" of route moved"+from+"it returns 302",
 		"ok upstreams upstream "+moved.URL+" of route checked"+from+"it passes its health check")
 	if strings.Contains(got, wrong) {
-		t.Errorf("the secret is shown:\n%s", got)
+		t.Errorf("doctor's output contains the client secret, want it hidden:\n%s", got)
 	}
-	cli.eventually([]string{"1 of 1 nodes up, 3 warnings\n"}, "status") // with exit status 0
+	cli.eventually([]string{"1 of 1 nodes up, 3 warnings\n"}, "status") // warnings do not change the exit status from 0
 }
 
-func TestDoctorWithADeadRegion(t *testing.T) {
+func TestDoctorReportsDownRegion(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -109,6 +116,7 @@ func TestDoctorWithADeadRegion(t *testing.T) {
 	cli.doctorSays(0, "ok dns host echo.localhost [eu-west/eu-west-1 us-east/us-east-1]", "ok clocks node us-east-1",
 		"ok nodes HTTPS listener of node us-east-1 [eu-west/eu-west-1 us-east/us-east-1]",
 		"ok identity providers client secret at dev [eu-west/eu-west-1 us-east/us-east-1]")
+
 	far.Stop()
 	mesh.OutlastSilence()
 	cli.doctorSays(1, "finding warnings us-east [] region us-east is down", "not-checked upstreams region us-east",

@@ -24,7 +24,7 @@ func failureOf(t *testing.T, args ...string) string {
 	t.Helper()
 	var out bytes.Buffer
 	if run(t.Context(), args, strings.NewReader(""), &out, &out) == 0 {
-		t.Errorf("iapmesh %q succeeded", args)
+		t.Errorf("iapmesh %q succeeded, want it to fail", args)
 	}
 	return out.String()
 }
@@ -36,8 +36,9 @@ func wantRefusedContents(t *testing.T, args ...string) {
 	}
 }
 
-// A flag is covered if its help text has the placeholder FILE, so the test selects flags by name instead.
-func TestEveryFileFlagRefusesContents(t *testing.T) {
+// The product guards a flag if its help text has the placeholder FILE. The test selects flags by name
+// instead, so that it catches a missing placeholder.
+func TestEveryFileFlagRefusesPastedContents(t *testing.T) {
 	t.Parallel()
 	root := newRootCommand(cli.New(strings.NewReader(""), io.Discard, io.Discard))
 	named := []string{"profile-out", "key-out", "tls-key", "console-key", "config"}
@@ -53,7 +54,7 @@ func TestEveryFileFlagRefusesContents(t *testing.T) {
 			checked++
 			args := append(strings.Fields(cmd.CommandPath())[1:], "--"+f.Name, pastedProfile)
 			if _, err := cli.RefuseFileContents(root, args); err == nil {
-				t.Errorf("%s --%s accepts a file's contents", cmd.CommandPath(), f.Name)
+				t.Errorf("%s --%s accepts a file's contents, want only a path", cmd.CommandPath(), f.Name)
 			}
 		})
 		for _, sub := range cmd.Commands() {
@@ -63,11 +64,11 @@ func TestEveryFileFlagRefusesContents(t *testing.T) {
 	walk(root)
 
 	if checked == 0 {
-		t.Error("found no flags")
+		t.Error("found no file flags to check, want at least one")
 	}
 }
 
-func TestContentsInPlaceOfAPathAreNotPrinted(t *testing.T) {
+func TestFileContentsPassedAsPathAreNotPrinted(t *testing.T) {
 	t.Parallel()
 	wantRefusedContents(t, "status", "--profile", pastedProfile)
 	wantRefusedContents(t, "--profile="+pastedKey, "status")
@@ -78,7 +79,7 @@ func TestContentsInPlaceOfAPathAreNotPrinted(t *testing.T) {
 	wantRefusedContents(t, "run", "--join-key-env", pastedKey)
 }
 
-func TestContentsInTheEnvironmentAreNotPrinted(t *testing.T) {
+func TestFileContentsInEnvironmentAreNotPrinted(t *testing.T) {
 	t.Setenv("IAPMESH_PROFILE", pastedProfile)
 	wantRefusedContents(t, "status")
 	wantRefusedContents(t, "admin", "login", "console.localhost:1")
@@ -87,7 +88,7 @@ func TestContentsInTheEnvironmentAreNotPrinted(t *testing.T) {
 	wantRefusedContents(t, "run")
 }
 
-func TestErrorsNameOrdinaryPaths(t *testing.T) {
+func TestErrorsIncludeOrdinaryPaths(t *testing.T) {
 	t.Parallel()
 	path := filepath.Join(t.TempDir(), "missing.json")
 
@@ -96,7 +97,7 @@ func TestErrorsNameOrdinaryPaths(t *testing.T) {
 	}
 }
 
-func TestAnotherProgramsArgumentsAreNotChecked(t *testing.T) {
+func TestArgumentsAfterDoubleDashAreNotChecked(t *testing.T) {
 	t.Parallel()
 	root := newRootCommand(cli.New(strings.NewReader(""), io.Discard, io.Discard))
 

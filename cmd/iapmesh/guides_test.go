@@ -15,13 +15,13 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/tier"
 )
 
-// TestGuides runs the guides as they are written: every command in a block of shell, in order, against real
-// nodes. What a reader does not type (starting nodes, breaking things, looking at what came of it) stands in
-// comments that begin with "run", as lines of a testscript; a comment "file PATH" writes the YAML that
-// follows it. Addresses of 10.0.0.0/8 become free ones on loopback, and so does a --cidr that has one of them.
-// /etc/iapmesh and /var/lib/iapmesh become folders of the test.
-//
-// A comment "incident" is like "run". hiddenWork says what each may do.
+// TestGuides runs the guides as they are written: it executes every command in a shell block, in order,
+// against real nodes.
+// Steps that a reader does not type (starting nodes, breaking things, checking results) are testscript
+// lines in HTML comments that begin with "run" or "incident". hiddenWork defines what each kind may do. A
+// comment "file PATH" writes the YAML block that follows it to PATH.
+// Addresses in 10.0.0.0/8 are replaced with free loopback addresses, and a --cidr that contains one of them
+// is replaced too. /etc/iapmesh and /var/lib/iapmesh become directories of the test.
 func TestGuides(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
@@ -33,16 +33,19 @@ func TestGuides(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		script, commands := scriptOf(string(text))
 		if commands == 0 {
-			t.Errorf("%s: has no commands to run", guide)
+			t.Errorf("guide %s has no commands to run, want at least one", guide)
 		}
+
 		name := filepath.Join(dir, strings.TrimSuffix(filepath.Base(guide), ".md")+".txtar")
 		if err := os.WriteFile(name, []byte(script), 0o600); err != nil {
 			t.Fatal(err)
 		}
 		scripts = append(scripts, name)
 	}
+
 	params := scriptParams(t)
 	params.Dir, params.Files = "", scripts
 	testscript.Run(t, params)
@@ -77,6 +80,7 @@ func scriptOf(guide string) (script string, commands int) {
 			lines = append(lines, "expand "+name+" "+path)
 			files += "-- " + name + " --\n" + part[4]
 		}
+
 		for line := range strings.Lines(shell) {
 			line = strings.TrimSpace(line)
 			if line == "" || strings.HasPrefix(line, "#") {
@@ -86,18 +90,22 @@ func scriptOf(guide string) (script string, commands int) {
 			lines = append(lines, "exec sh -ec '"+strings.ReplaceAll(line, "'", "''")+"'")
 		}
 	}
+
 	script = strings.Join(lines, "\n") + "\n" + files
 	addresses := guideAddress.FindAllString(script, -1)
 	slices.Sort(addresses)
 	script = withLoopbackNetworks(script, addresses)
+
 	var names []string
 	for i, address := range slices.Compact(addresses) {
 		names = append(names, fmt.Sprint("ADDRESS", i))
 		script = regexp.MustCompile(regexp.QuoteMeta(address)+`\b`).ReplaceAllLiteralString(script, "$"+names[i])
 	}
+
 	for _, folder := range []string{"/etc/iapmesh", "/var/lib/iapmesh"} {
 		script = strings.ReplaceAll(script, folder, "$WORK"+folder)
 	}
+
 	head := "mkdir $WORK/etc/iapmesh $WORK/var/lib/iapmesh\n"
 	if len(names) > 0 {
 		head += "addresses " + strings.Join(names, " ") + "\n"
@@ -105,10 +113,11 @@ func scriptOf(guide string) (script string, commands int) {
 	return head + script, commands
 }
 
-// withLoopbackNetworks lets a key admit the test's nodes only if it would admit an address of the guide.
+// withLoopbackNetworks rewrites each --cidr flag so that a key admits the test's nodes only if it would
+// admit one of the guide's addresses.
 func withLoopbackNetworks(script string, addresses []string) string {
 	return regexp.MustCompile(`--cidr [\d./]+`).ReplaceAllStringFunc(script, func(flag string) string {
-		network, _ := netip.ParsePrefix(strings.Fields(flag)[1]) // an invalid one contains nothing
+		network, _ := netip.ParsePrefix(strings.Fields(flag)[1]) // an invalid prefix contains no address
 		for _, address := range addresses {
 			if a, err := netip.ParseAddrPort(address); err == nil && network.Contains(a.Addr()) {
 				return "--cidr 127.0.0.0/8"
@@ -118,18 +127,19 @@ func withLoopbackNetworks(script string, addresses []string) string {
 	})
 }
 
-func TestScriptOf(t *testing.T) {
+func TestScriptOfConvertsGuideToTestscript(t *testing.T) {
 	t.Parallel()
 	script, commands := scriptOf(
 		"# A guide\n\n```sh\niapmesh check --key-file /etc/iapmesh/a.key   # offline\niapmesh x 'y' \\\n  " +
 			"--join 10.0.0.1:7443\n```\n\n```text\niapmesh not\n```\n\n" +
 			"<!-- run\nstdout 'z'\n-->\n\n<!-- a remark -->\n\n<!-- file /etc/iapmesh/node.yaml " +
 			"-->\n```yaml\nlisten: {mesh: 10.0.0.1:7443}\n```\n")
+
 	want := "mkdir $WORK/etc/iapmesh $WORK/var/lib/iapmesh\naddresses ADDRESS0\n\nexec sh -ec 'iapmesh check " +
 		"--key-file $WORK/etc/iapmesh/a.key   # offline'\n" +
 		"exec sh -ec 'iapmesh x ''y''    --join $ADDRESS0'\nstdout 'z'\n\n\nexpand file5 " +
 		"$WORK/etc/iapmesh/node.yaml\n-- file5 --\nlisten: {mesh: $ADDRESS0}\n"
 	if script != want || commands != 2 {
-		t.Errorf("%d commands:\n%s\nwant\n%s", commands, script, want)
+		t.Errorf("scriptOf returned %d commands (want 2) and the script\n%s\nwant\n%s", commands, script, want)
 	}
 }

@@ -12,23 +12,25 @@ import (
 var (
 	hiddenBlock = regexp.MustCompile(`(?ms)^<!-- (run|incident)\n(.*?)^-->$`)
 	shellBlock  = regexp.MustCompile("(?ms)^```sh\n.*?^```$")
-	// What stands before the command of a line.
+	// hiddenVerb matches the testscript verb that precedes the command in a line.
 	hiddenVerb = regexp.MustCompile(`^(! )?(exec|eventually\d? ([^\s']|'[^']*')+) `)
-	// An assertion, a command that must fail, the start or end of a node, or a command that changes nothing.
+	// onlyLooks matches an assertion, a command that must fail, starting or stopping a node, or a read-only
+	// command.
 	onlyLooks = regexp.MustCompile(`^(! )?(stdout|stderr|exists|grep|status\d|kill|wait|certificate) |` +
 		`^sh -ec 'test [^>]*$|^iapmesh (run|status|get|describe|check|doctor|(query|verify) audit) `)
-	makesSituation = regexp.MustCompile(`^(iapmesh|cp|mv|rm) `)
+	setsUpScenario = regexp.MustCompile(`^(iapmesh|cp|mv|rm) `)
 	writtenFile    = regexp.MustCompile(`(?:--key-out|--profile-out|--out|^cp .*|^mv .*) (\S+)`)
 )
 
-// hiddenWork lists the hidden steps of a guide that may do a part of the reader's work. A hidden step may
-// look, and start or stop a node. A page's first block and those called "incident" may also make the situation
-// that the page is about, but a command may use a file of theirs only if the text names it. A hidden step may
-// also repeat a command that the page shows after "$ ".
+// hiddenWork returns the hidden steps of a guide that might do part of the reader's work. A hidden step may
+// inspect the state, start or stop a node, or repeat a command that the page shows after "$ ".
+// The first block of a page and the "incident" blocks may also set up the scenario that the page describes.
+// However, a visible command may use a file that they create only if the text names that file.
 func hiddenWork(guide string) (steps []string) {
 	shown := hiddenBlock.ReplaceAllString(guide, "")
 	commands := strings.Join(shellBlock.FindAllString(shown, -1), "\n")
 	text := strings.ReplaceAll(shellBlock.ReplaceAllString(shown, ""), `"`, "'")
+
 	for i, block := range hiddenBlock.FindAllStringSubmatch(guide, -1) {
 		for line := range strings.Lines(block[2]) {
 			line = strings.TrimSpace(line)
@@ -36,7 +38,8 @@ func hiddenWork(guide string) (steps []string) {
 			if line == "" || onlyLooks.MatchString(command+" ") || strings.Contains(text, "$ "+command+"\n") {
 				continue
 			}
-			allowed := (i == 0 || block[1] == "incident") && makesSituation.MatchString(command)
+
+			allowed := (i == 0 || block[1] == "incident") && setsUpScenario.MatchString(command)
 			for _, file := range writtenFile.FindAllStringSubmatch(command, -1) {
 				name := path.Base(file[1])
 				used := regexp.MustCompile(`[ /=@(]` + regexp.QuoteMeta(name) + `[\s)]`).MatchString(commands)
@@ -50,7 +53,7 @@ func hiddenWork(guide string) (steps []string) {
 	return steps
 }
 
-func TestGuidesHideNoStepOfTheReader(t *testing.T) {
+func TestGuidesShowEveryStepTheReaderMustRun(t *testing.T) {
 	t.Parallel()
 	for _, guide := range guides(t) {
 		text, err := os.ReadFile(guide)
@@ -58,12 +61,12 @@ func TestGuidesHideNoStepOfTheReader(t *testing.T) {
 			t.Fatal(err)
 		}
 		for _, step := range hiddenWork(string(text)) {
-			t.Errorf("%s: a reader does not see this step; show it in a block of sh: %s", guide, step)
+			t.Errorf("%s: this step is hidden from the reader, want it in a visible sh block: %s", guide, step)
 		}
 	}
 }
 
-func TestHiddenWorkIsFound(t *testing.T) {
+func TestHiddenWorkFindsDisallowedSteps(t *testing.T) {
 	t.Parallel()
 	want := []string{
 		"exec iapmesh key issue --name a --key-out a.key",
@@ -74,7 +77,8 @@ func TestHiddenWorkIsFound(t *testing.T) {
 	guide := "<!-- run\nexec iapmesh init\n" + want[0] + "\n-->\n```sh\niapmesh check --key-file a.key\n```\n" +
 		"<!-- run\nexec iapmesh get keys\n" + want[1] + "\n" + want[2] + "\n-->\n" +
 		"<!-- incident\nexec iapmesh revoke user x\n" + want[3] + "\n-->\n"
+
 	if got := hiddenWork(guide); !slices.Equal(got, want) {
-		t.Errorf("found %q, want %q", got, want)
+		t.Errorf("hiddenWork = %q, want %q", got, want)
 	}
 }

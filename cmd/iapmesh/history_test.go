@@ -30,30 +30,30 @@ func (c *commandLine) listedRevisions(args ...string) (revisions []string) {
 	return revisions
 }
 
-func TestHistoryAndUndo(t *testing.T) {
+func TestHistoryListsChangesAndUndoRevertsThem(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
 	mesh := nodetest.Start(t, "eu-west")
 	line := newCommandLine(t, mesh)
 	created := cli.RevisionText(mesh.Apply(payrollRouteFor("finance")).Revision)
-	line.says(0, "update", payrollRouteFor("interns"), "apply", "-f", "-", "--reason", "ticket\x1b[2J\n7")
+	line.expectOutput(0, "update", payrollRouteFor("interns"), "apply", "-f", "-", "--reason", "ticket\x1b[2J\n7")
 	updated := line.listedRevisions()[0]
 
 	got := strings.Join(line.listedRevisions("route/payroll", "--limit", "0"), " ")
 	if got != updated+" "+created {
-		t.Errorf("the route has the revisions %s, want %s and %s", got, updated, created)
+		t.Errorf("revisions of the route = %s, want %s and %s", got, updated, created)
 	}
 	line.eventually([]string{`"` + updated + `"`}, "query", "audit", "--kind", "admin", "-o", "json")
 	for _, command := range []string{"history", "history " + updated} {
 		out, _ := line.run(strings.Fields(command)...)
 		if !strings.Contains(out, "ticket") || strings.Contains(out, "\x1b") || strings.Contains(out, "\n7") {
-			t.Errorf("%s does not show the reason as plain text: %q", command, out)
+			t.Errorf("%s printed %q, want the reason without control characters", command, out)
 		}
 	}
 
 	viewer := &commandLine{t, mesh, filepath.Join(t.TempDir(), "viewer.json")}
-	line.says(0, "vic", "", "issue", "admin", "vic", "--role", "viewer", "--profile-out", viewer.profile)
+	line.expectOutput(0, "vic", "", "issue", "admin", "vic", "--role", "viewer", "--profile-out", viewer.profile)
 
 	for _, step := range []struct {
 		who     *commandLine
@@ -87,7 +87,7 @@ func TestHistoryAndUndo(t *testing.T) {
 		{line, "undo --reason typo --yes " + updated, 1, "already undone"},
 		{line, "undo --reason unused --yes -o json " + created, 0, `"action": "delete"`},
 	} {
-		step.who.says(step.status, step.want, "", strings.Fields(step.command)...)
+		step.who.expectOutput(step.status, step.want, "", strings.Fields(step.command)...)
 	}
 }
 
@@ -105,7 +105,8 @@ func TestUndoAfterALeaderChange(t *testing.T) {
 	mesh.Leader().Stop()
 	line.eventually([]string{before}, "history")
 
-	// Another election can hide from the command that its undo was committed, so only the result counts.
+	// Another election can keep the command from learning that its undo was committed, so the test checks only
+	// the result.
 	mesh.Eventually("the change is undone", func() bool {
 		line.run("undo", updated, "--reason", "typo", "--yes")
 		route, _ := line.run("get", "route", "payroll", "-o", "yaml")

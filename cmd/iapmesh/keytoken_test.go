@@ -13,9 +13,10 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/tier"
 )
 
-// TestKeysThatDemandAToken has two more commands: "token FILE KEY-NAME SUBJECT", and "hides FILE", which
-// fails if the last standard error has a part of the token in that file.
-func TestKeysThatDemandAToken(t *testing.T) {
+// TestKeysThatRequirePlatformToken runs the scripts in testdata/token with two extra commands. "token FILE
+// KEY-NAME SUBJECT" writes a platform token. "hides FILE" fails if the last standard error contains any
+// part of the token in FILE.
+func TestKeysThatRequirePlatformToken(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 
@@ -30,16 +31,19 @@ func TestKeysThatDemandAToken(t *testing.T) {
 		}
 		return setup(env)
 	}
+
 	params.Cmds["token"] = func(ts *testscript.TestScript, _ bool, args []string) {
 		token := platform.Pod("iapmesh:join:"+args[1]+"@mesh.test", time.Now(), platformtest.Claims{"sub": args[2]})
 		ts.Check(os.WriteFile(ts.MkAbs(args[0]), []byte(token+"\n"), 0o644))
 	}
+
 	params.Cmds["hides"] = func(ts *testscript.TestScript, _ bool, args []string) {
 		for part := range strings.SplitSeq(strings.TrimSpace(ts.ReadFile(args[0])), ".") {
 			if strings.Contains(ts.ReadFile("stderr"), part) {
-				ts.Fatalf("the token of %s is shown", args[0])
+				ts.Fatalf("standard error contains part of the token in %s, want it hidden", args[0])
 			}
 		}
 	}
+
 	testscript.Run(t, params)
 }

@@ -18,7 +18,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// commandLine runs command lines against a mesh.
+// commandLine runs iapmesh CLI commands against a mesh, with an administrator's profile.
 type commandLine struct {
 	t       *testing.T
 	mesh    *nodetest.Mesh
@@ -34,20 +34,20 @@ func newCommandLine(t *testing.T, mesh *nodetest.Mesh) *commandLine {
 	return &commandLine{t, mesh, path}
 }
 
-// run returns what the command printed, and its exit status.
+// run returns the command's standard output and exit status.
 func (c *commandLine) run(args ...string) (stdout string, status int) {
 	c.t.Helper()
 	var out, errs bytes.Buffer
 	status = run(context.Background(), append(args, "--profile", c.profile, "--timeout", patience.String()),
 		strings.NewReader(""), &out, &errs)
 	if status != 0 {
-		c.t.Logf("iapmesh %s: status %d: %s", strings.Join(args, " "), status, errs.String())
+		c.t.Logf("iapmesh %s exited with status %d: %s", strings.Join(args, " "), status, errs.String())
 	}
 	return out.String(), status
 }
 
-// eventually runs a command line until it succeeds and prints all that is wanted: what the aggregators hold,
-// and the nodes report, comes after what was done.
+// eventually repeats a command until it succeeds and prints all wanted texts. It has to retry, because
+// audit records and node reports arrive some time after the action.
 func (c *commandLine) eventually(want []string, args ...string) (stdout string) {
 	c.t.Helper()
 	c.mesh.Eventually(fmt.Sprintf("iapmesh %s prints %q", strings.Join(args, " "), want), func() bool {
@@ -59,8 +59,8 @@ func (c *commandLine) eventually(want []string, args ...string) (stdout string) 
 	return stdout
 }
 
-// told is what -o json says.
-type told struct {
+// lineageOutput is the JSON output of `key lineage`.
+type lineageOutput struct {
 	Lineage, Activity json.RawMessage
 	Logs              struct {
 		Nodes, Verified int
@@ -70,13 +70,14 @@ type told struct {
 	activity iapmeshv1.SummarizeResponse
 }
 
-func (c *commandLine) lineage(key string, args ...string) *told {
+func (c *commandLine) lineage(key string, args ...string) *lineageOutput {
 	c.t.Helper()
 	out, status := c.run(append([]string{"key", "lineage", key, "-o", "json"}, args...)...)
-	var got told
+	var got lineageOutput
 	if err := json.Unmarshal([]byte(out), &got); err != nil || status != 0 {
-		c.t.Fatalf("status %d, %v: %.500s", status, err, out)
+		c.t.Fatalf("key lineage: exit status %d, JSON error %v; want status 0 and valid JSON: %.500s", status, err, out)
 	}
+
 	if err := protojson.Unmarshal(got.Lineage, &got.lineage); err != nil {
 		c.t.Fatal(err)
 	}
@@ -86,8 +87,8 @@ func (c *commandLine) lineage(key string, args ...string) *told {
 	return &got
 }
 
-// tree writes keys, nodes and sessions: "fleet: far-1 1, near-1 0".
-func (g *told) tree() string {
+// tree formats the keys, their nodes and the nodes' session counts, as in "fleet: far-1 1, near-1 0".
+func (g *lineageOutput) tree() string {
 	var lines []string
 	for _, k := range g.lineage.Keys {
 		var nodes []string
@@ -103,8 +104,8 @@ func (g *told) tree() string {
 	return strings.Join(lines, "; ")
 }
 
-// counts writes what the audit log says: "echo allow both 1 …".
-func (g *told) counts() string {
+// counts formats the activity from the audit log, as in "echo allow both 1 …".
+func (g *lineageOutput) counts() string {
 	var lines []string
 	for _, k := range g.activity.Keys {
 		text := fmt.Sprintf("%d sign-ins, %s", k.SignIns, strings.Join(k.Subjects, " "))
@@ -116,8 +117,8 @@ func (g *told) counts() string {
 	return strings.Join(lines, "; ")
 }
 
-// What a key touched is told exactly, and so is what nobody can know yet.
-func TestLineageTellsWhatAKeyTouched(t *testing.T) {
+// The lineage must report exactly what a key was used for, and also what cannot be known yet.
+func TestLineageReportsNodesSessionsAndActivityOfKey(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -126,8 +127,9 @@ func TestLineageTellsWhatAKeyTouched(t *testing.T) {
 	keyFile := filepath.Join(t.TempDir(), "fleet.key")
 	if _, status := cli.run("key", "issue", "--name", "fleet", "--grant", "proxy", "--max-uses",
 		"5", "--key-out", keyFile); status != 0 {
-		t.Fatal("no key")
+		t.Fatal("key issue failed to create the key fleet")
 	}
+
 	far, home := mesh.AddNodeWithKey(keyFile, "far", "proxy"), mesh.In("eu-west")
 	mesh.AddNodeWithKey(keyFile, "near", "proxy")
 	ana, bob := far.SignIn("ana@example.com"), home.SignIn("bob@example.com")
@@ -138,55 +140,61 @@ func TestLineageTellsWhatAKeyTouched(t *testing.T) {
 	wantCounts := "1 sign-ins, " + strings.Join(slices.Sorted(slices.Values([]string{ana.Subject, bob.Subject})),
 		" ") +
 		", echo allow both 1, echo allow minting 1, echo allow serving 1"
-	var got *told
+	var got *lineageOutput
 	mesh.Eventually("the lineage of fleet is "+wantTree+" with "+wantCounts, func() bool {
 		got = cli.lineage("fleet")
 		return got.tree() == wantTree && got.counts() == wantCounts && got.Logs.Verified == 3
 	})
 	if got.Logs.Nodes != 3 || len(got.Logs.Behind) != 0 || len(got.lineage.Nodes) != 3 {
-		t.Errorf("%+v", got.Logs)
+		t.Errorf("log coverage = %+v, want 3 nodes with none behind, and 3 nodes in the lineage", got.Logs)
 	}
-	mesh.Eventually("bob is known to be served in two regions", func() bool {
+	mesh.Eventually("the lineage shows that bob's session is served in two regions", func() bool {
 		return cli.lineage("bootstrap").tree() == "bootstrap: eu-west-1 1-2"
 	})
 
-	// The successor is in the tree; what a revocation would end is told before, and after it was done.
+	// The successor key appears in the tree. The effects of a revocation are shown both in a dry run and after
+	// the real one.
 	if _, status := cli.run("key", "rotate", "fleet", "--grace", "1h", "--key-out",
 		filepath.Join(t.TempDir(), "next.key")); status != 0 {
-		t.Fatal("no successor")
+		t.Fatal("key rotate failed to create a successor")
 	}
+
 	first := cli.lineage("fleet").lineage.Keys[0].Key.Id
 	cli.eventually([]string{
 		"key fleet: 2 nodes, 1 to 2 live sessions, 2 users from ", "logs of 3 of 3 nodes verified until ",
 		"retiring",
 		"node far-1 (far): proxy, active", "route echo: 3 allowed, 0 denied; 1 of them on other keys' nodes",
 	}, "key", "lineage", first)
+
 	cli.eventually([]string{"nothing changed: would revoke key", "active → revoked",
 		"route echo has no proxy left in far", "route echo has no proxy left in near", "live session",
 		" of far-1: "},
 		"key", "revoke", first, "--cascade", "kill", "--dry-run")
+
 	out, status := cli.run("key", "revoke", "bootstrap", "--cascade", "quarantine", "--dry-run")
 	if status != 1 || !strings.Contains(out, "REFUSED: ") || !strings.Contains(out, "active → quarantined") {
-		t.Errorf("the last control node: status %d\n%s", status, out)
+		t.Errorf("dry run that quarantines the last control node: exit status = %d, want 1 with REFUSED:\n%s", status, out)
 	}
 	if out, status = cli.run("node", "revoke", "eu-west-1", "--dry-run"); status != 1 ||
 		!strings.Contains(out, "REFUSED: ") {
-		t.Errorf("the last control node by name: status %d\n%s", status, out)
+		t.Errorf("dry run that revokes the last control node: exit status = %d, want 1 with REFUSED:\n%s", status, out)
 	}
 	if out, status = cli.run("node", "revoke", "near-1", "--dry-run"); status != 0 ||
 		!strings.Contains(out, "active → revoked") {
-		t.Errorf("a node: status %d\n%s", status, out)
+		t.Errorf("dry run that revokes a proxy: exit status = %d, want 0 with \"active → revoked\":\n%s", status, out)
 	}
+
 	out, status = cli.run("key", "revoke", first, "--cascade", "kill", "--reason", "leaked")
 	for _, want := range []string{"revoked key", "active → revoked", "live session", " of far-1: "} {
 		if !strings.Contains(out, want) || status != 0 {
-			t.Errorf("revoked: status %d, want %q in:\n%s", status, want, out)
+			t.Errorf("key revoke: exit status = %d, want 0 and %q in:\n%s", status, want, out)
 		}
 	}
 	home.EventuallyRefuses(ana)
-	mesh.Eventually("nothing is live under it",
+	mesh.Eventually("the key has no live sessions",
 		func() bool { return cli.lineage(first).lineage.Sessions.GetAtMost() == 0 })
+
 	if out, status = cli.run("key", "lineage", "none"); status != 1 {
-		t.Errorf("an unknown key: status %d, %s", status, out)
+		t.Errorf("key lineage of an unknown key: exit status = %d, want 1; output: %s", status, out)
 	}
 }

@@ -24,8 +24,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-// TestUserScripts runs testdata/users/*.txtar: command lines of users, against a mesh with an identity
-// provider and an application.
+// TestUserScripts runs the scripts in testdata/users, which test the end-user commands against a mesh with
+// an identity provider and an application.
 func TestUserScripts(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
@@ -35,7 +35,7 @@ func TestUserScripts(t *testing.T) {
 	runUserScripts(t, mesh, "users")
 }
 
-// TestRequestScripts has a mesh of its own: its script counts the users, and revokes an approver.
+// TestRequestScripts needs its own mesh, because its script counts the users and revokes an approver.
 func TestRequestScripts(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
@@ -43,7 +43,7 @@ func TestRequestScripts(t *testing.T) {
 	runUserScripts(t, nodetest.Start(t, "eu-west"), "requests")
 }
 
-// TestUserScriptsWithoutRefreshTokens has a mesh of its own, whose clock its script moves.
+// TestUserScriptsWithoutRefreshTokens needs its own mesh, because its script moves the clock.
 func TestUserScriptsWithoutRefreshTokens(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
@@ -79,13 +79,15 @@ func TestIdleCLIWaitsForLeader(t *testing.T) {
 func runUserScripts(t *testing.T, mesh *nodetest.Mesh, dir string) {
 	params := scriptParams(t)
 	params.Dir = filepath.Join("testdata", dir)
-	port, postgres, ssh := shouts(t), shouts(t), shouts(t)
+	port, postgres, ssh := startUppercaseServer(t), startUppercaseServer(t), startUppercaseServer(t)
 	mesh.Apply(fmt.Sprintf(tcpRoutesYAML, port) + fmt.Sprintf(gatewayRoutesYAML, postgres, ssh))
+
 	setup := params.Setup
 	params.Setup = func(env *testscript.Env) error {
 		host := func(region, name string) string {
 			return strings.TrimPrefix(mesh.In(region).URL(name, ""), "https://")
 		}
+
 		env.Setenv("ECHO", host("eu-west", nodetest.EchoHost))
 		env.Setenv("ECHO_ELSEWHERE", host(mesh.Regions()[len(mesh.Regions())-1].Name, nodetest.EchoHost))
 		env.Setenv("SIGNIN", host("eu-west", nodetest.SignInHost))
@@ -94,11 +96,12 @@ func runUserScripts(t *testing.T, mesh *nodetest.Mesh, dir string) {
 		env.Setenv("TCP", port)
 		env.Setenv("POSTGRES", postgres)
 		env.Setenv("SSH", ssh)
-		// The scripts share the mesh: one that revokes a user's sessions needs a user of its own.
+		// The scripts share the mesh, so a script that revokes a user's sessions needs its own user.
 		for variable, user := range map[string]string{"PERSON": "ana@example.com", "BOB": "bob@example.com",
 			"MALLORY": "mallory@example.com"} {
 			env.Setenv(variable, user+" "+mesh.Password(user))
 		}
+
 		env.Setenv("SSL_CERT_FILE", filepath.Join(env.WorkDir, "ca.pem"))
 		if _, err := mesh.Profile().Save(filepath.Join(env.WorkDir, "admin.json")); err != nil {
 			return err
@@ -108,16 +111,17 @@ func runUserScripts(t *testing.T, mesh *nodetest.Mesh, dir string) {
 		}
 		return setup(env)
 	}
+
 	params.Cmds["request"] = request
 	params.Cmds["say"] = say
 	params.Cmds["answer"] = answerRequest
-	params.Cmds["later"] = func(*testscript.TestScript, bool, []string) { // two hours, once the sign-in is kept
-		mesh.Eventually("somebody is signed in", func() bool { return len(mesh.SignedIn()) > 0 })
+	params.Cmds["later"] = func(*testscript.TestScript, bool, []string) { // advances the clock by two hours, once the sign-in is stored
+		mesh.Eventually("a user is signed in", func() bool { return len(mesh.SignedIn()) > 0 })
 		mesh.Drift(2 * time.Hour)
 	}
 	params.Cmds["cut-off"] = func(*testscript.TestScript, bool, []string) {
 		mesh.Cut("eu-west")
-		mesh.Eventually("eu-west does not lead", func() bool { // a leader keeps answering until its lease ends
+		mesh.Eventually("eu-west is no longer the leader", func() bool { // a leader keeps answering until its lease ends
 			return strings.Contains(mesh.In("eu-west").Metrics(), "\niapmesh_raft_is_leader 0\n")
 		})
 	}
@@ -130,10 +134,12 @@ func runUserScripts(t *testing.T, mesh *nodetest.Mesh, dir string) {
 		mesh.Eventually("nobody is signed in", func() bool { return len(mesh.SignedIn()) == 0 })
 	}
 	params.Cmds["silent"] = silent
+
 	testscript.Run(t, params)
 }
 
-// tcpRoutesYAML: %s is the port of an application that answers in capital letters.
+// tcpRoutesYAML defines two TCP routes. Its format argument is the port of an application that echoes its
+// input in upper case.
 const tcpRoutesYAML = `
 kind: Route
 name: shouts
@@ -153,7 +159,7 @@ kind: Service
 name: backup
 `
 
-// userBrowser trusts what the script's programs trust.
+// userBrowser returns a browser that trusts the same CA as the script's programs.
 func userBrowser(caFile string) (*dev.Browser, error) {
 	pem, err := os.ReadFile(caFile)
 	pool := x509.NewCertPool()
@@ -161,7 +167,7 @@ func userBrowser(caFile string) (*dev.Browser, error) {
 	return dev.NewBrowser(dev.Config{CA: pool}), err
 }
 
-// silent SOCKET: listens there, and never answers.
+// silent is the command "silent SOCKET": it listens on a Unix socket and never responds.
 func silent(ts *testscript.TestScript, neg bool, args []string) {
 	if neg || len(args) != 1 {
 		ts.Fatalf("usage: silent SOCKET")
@@ -171,15 +177,18 @@ func silent(ts *testscript.TestScript, neg bool, args []string) {
 	ts.Defer(func() { _ = listener.Close() })
 }
 
-// request STATUS FILE HOST: sends the token in the file to a host, until that answers with the status.
+// request is the command "request STATUS FILE HOST": it sends the token in FILE to HOST until the response
+// has that status.
 func request(ts *testscript.TestScript, neg bool, args []string) {
 	if neg || len(args) != 3 {
 		ts.Fatalf("usage: request STATUS FILE HOST")
 	}
+
 	browser, err := userBrowser(ts.Getenv("SSL_CERT_FILE"))
 	ts.Check(err)
 	defer browser.Client.CloseIdleConnections()
 	token := strings.TrimSpace(ts.ReadFile(args[1]))
+
 	deadline, last := time.Now().Add(patience), ""
 	for time.Now().Before(deadline) {
 		r, err := http.NewRequestWithContext(context.Background(), http.MethodGet, "https://"+args[2]+"/whoami", nil)
@@ -194,16 +203,18 @@ func request(ts *testscript.TestScript, neg bool, args []string) {
 		}
 		<-time.After(100 * time.Millisecond)
 	}
-	ts.Fatalf("%s answers %s, want %s", args[2], last, args[0])
+
+	ts.Fatalf("last response from %s = %s, want status %s", args[2], last, args[0])
 }
 
 var shownCode = regexp.MustCompile(`<code id="copy">(.*)</code>`)
 
-// confirmLogin is the program xdg-open: a browser whose user signs in and confirms. It prints the code that
-// they see, if any.
+// confirmLogin stands in for xdg-open: it acts as a browser whose user signs in and confirms the login. It
+// prints the code that the page shows, if any.
 func confirmLogin() {
 	browser, err := userBrowser(os.Getenv("SSL_CERT_FILE"))
 	name, password, _ := strings.Cut(os.Getenv("PERSON"), " ")
+
 	for deadline := time.Now().Add(patience); err == nil && time.Now().Before(deadline); <-time.After(100 * time.Millisecond) {
 		page, visitErr := browser.SignIn(context.Background(), os.Args[1], name, password)
 		if visitErr != nil {
@@ -222,19 +233,21 @@ func confirmLogin() {
 			return
 		}
 	}
+
 	fmt.Fprintln(os.Stderr, "the browser could not confirm:", err)
 	os.Exit(1)
 }
 
-// shouts starts a TCP application, which answers in capital letters when the client has sent everything, and
-// returns its port.
-func shouts(t *testing.T) string {
+// startUppercaseServer starts a TCP application that echoes its input in upper case once the client has
+// sent everything. It returns the port.
+func startUppercaseServer(t *testing.T) string {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { l.Close() })
+
 	go func() {
 		for c, err := l.Accept(); err == nil; c, err = l.Accept() {
 			go func() {
@@ -245,6 +258,7 @@ func shouts(t *testing.T) string {
 			}()
 		}
 	}()
+
 	_, port, err := net.SplitHostPort(l.Addr().String())
 	if err != nil {
 		t.Fatal(err)
@@ -252,11 +266,13 @@ func shouts(t *testing.T) string {
 	return port
 }
 
-// say ADDRESS TEXT ANSWER: connects, sends the text, and wants the answer; "" if the connection is refused.
+// say is the command "say ADDRESS TEXT ANSWER": it connects, sends TEXT and expects ANSWER. An empty ANSWER
+// means that the connection must be refused.
 func say(ts *testscript.TestScript, neg bool, args []string) {
 	if neg || len(args) != 3 {
 		ts.Fatalf("usage: say ADDRESS TEXT ANSWER")
 	}
+
 	var c net.Conn
 	for deadline := time.Now().Add(patience); ; <-time.After(50 * time.Millisecond) {
 		var err error
@@ -264,13 +280,14 @@ func say(ts *testscript.TestScript, neg bool, args []string) {
 			break
 		}
 		if time.Now().After(deadline) {
-			ts.Fatalf("%v", err)
+			ts.Fatalf("timed out connecting: %v", err)
 		}
 	}
+
 	defer c.Close()
-	_, _ = io.WriteString(c, args[1]) // the answer decides
+	_, _ = io.WriteString(c, args[1]) // ignore write errors; the reply is what counts
 	_ = c.(*net.TCPConn).CloseWrite()
 	if answer, _ := io.ReadAll(c); string(answer) != args[2] {
-		ts.Fatalf("%s answers %q, want %q", args[0], answer, args[2])
+		ts.Fatalf("reply from %s = %q, want %q", args[0], answer, args[2])
 	}
 }

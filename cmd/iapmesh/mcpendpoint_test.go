@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-func TestExplainAndDiffKnowTheConventionalEndpoints(t *testing.T) {
+func TestExplainAndDiffKnowDefaultMCPEndpoints(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -21,7 +21,7 @@ func TestExplainAndDiffKnowTheConventionalEndpoints(t *testing.T) {
 		return fmt.Sprintf("{kind: Route, name: echo, hosts: [%s], mcp: {%s}, identity_providers: [dev], "+
 			"upstreams: [{url: %q}], allow: [{authenticated: true, %s}]}", nodetest.EchoHost, mcp, l.server.URL, tools)
 	}
-	l.says(0, "only at / and /mcp", route("", "tools: [search]"), "apply", "-f", "-", "--wait")
+	l.expectOutput(0, "only at / and /mcp", route("", "tools: [search]"), "apply", "-f", "-", "--wait")
 
 	var refused []string
 	for path, accept := range map[string]string{"/admin": "text/event-stream", "/mcp": "*/*"} {
@@ -32,20 +32,20 @@ func TestExplainAndDiffKnowTheConventionalEndpoints(t *testing.T) {
 		l.must(err)
 		resp.Body.Close()
 		if resp.StatusCode != http.StatusForbidden {
-			t.Fatalf("GET %s: %s", path, resp.Status)
+			t.Fatalf("status of GET %s = %s, want 403", path, resp.Status)
 		}
 		refused = append(refused, resp.Header.Get("X-Request-Id"))
 	}
 
 	atRoot := route("at_root: true", "tools: [search]")
-	l.says(0, nodetest.EchoHost+"/mcp", atRoot, "diff", "-f", "-", "--requests", "0")
-	l.says(0, "POST "+nodetest.EchoHost+"/ with tool (other)", route("", ""), "diff", "-f", "-", "--requests", "0")
+	l.expectOutput(0, nodetest.EchoHost+"/mcp", atRoot, "diff", "-f", "-", "--requests", "0")
+	l.expectOutput(0, "POST "+nodetest.EchoHost+"/ with tool (other)", route("", ""), "diff", "-f", "-", "--requests", "0")
 
-	// With every tool allowed, all that is left to gain is outside the endpoints.
+	// With every tool allowed, the only access left to gain is outside the MCP endpoints.
 	mesh.Apply(route("", `tools: ["*"]`))
-	l.says(0, nodetest.EchoHost+"/x", route("", ""), "diff", "-f", "-", "--requests", "0")
+	l.expectOutput(0, nodetest.EchoHost+"/x", route("", ""), "diff", "-f", "-", "--requests", "0")
 
-	// The requests are explained by the configuration of their time.
+	// The requests are explained with the configuration that was in force when they were made.
 	mesh.Apply(atRoot)
 	for _, id := range refused {
 		l.eventually([]string{"at path / or /mcp, the endpoint for its tools  "}, "explain", id) // a table row

@@ -13,7 +13,7 @@ import (
 
 // A new command or object type must be added to testdata/nosettings.txtar, unless it belongs in one of these
 // lists.
-func TestEveryReadCommandIsTriedWithoutSettings(t *testing.T) {
+func TestEveryReadCommandIsTestedWithoutSettings(t *testing.T) {
 	t.Parallel()
 	local := []string{"dev", "setup", "check", "validate", "test policy", "explain policy", "generate key",
 		"rotate seal", "recover", "recover admin", "version"}
@@ -34,7 +34,7 @@ func TestEveryReadCommandIsTriedWithoutSettings(t *testing.T) {
 	script := must.Get(os.ReadFile("testdata/nosettings.txtar"))
 	for _, command := range commands {
 		if regexp.MustCompile(`iapmesh `+command+`\s`).Match(script) == slices.Contains(exempt, command) {
-			t.Errorf("%q must be either in nosettings.txtar or exempt", command)
+			t.Errorf("the command %q must be either in nosettings.txtar or exempt, but not both", command)
 		}
 	}
 }

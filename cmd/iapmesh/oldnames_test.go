@@ -22,8 +22,8 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// released01 returns the lines of a list of what release 0.1 had.
-func released01(t *testing.T, name string) []string {
+// readRelease01List returns the lines of a list in testdata that describes the interface of release 0.1.
+func readRelease01List(t *testing.T, name string) []string {
 	t.Helper()
 	data, err := os.ReadFile(filepath.Join("../../internal/release/compat/testdata/0.1", name))
 	if err != nil {
@@ -33,13 +33,15 @@ func released01(t *testing.T, name string) []string {
 		func(line string) bool { return line[0] == '#' })
 }
 
-// understand runs a command line up to where its command would begin to work. It returns what that command
-// gets, as a command line of today with the flags in order, and standard error with any error.
-func understand(t *testing.T, args ...string) (got, stderr string) {
+// parseCommandLine runs a command line up to the point where its command would start working. It returns
+// the arguments that the command receives, as a current command line with sorted flags. It also returns
+// standard error, including any error message.
+func parseCommandLine(t *testing.T, args ...string) (got, stderr string) {
 	t.Helper()
 	var out, errs bytes.Buffer
 	c := cli.New(nil, &out, &errs)
 	root := newRootCommand(c)
+
 	var stub func(*cobra.Command)
 	stub = func(cmd *cobra.Command) {
 		for _, sub := range cmd.Commands() {
@@ -59,6 +61,7 @@ func understand(t *testing.T, args ...string) (got, stderr string) {
 			return nil
 		}
 	}
+
 	stub(root)
 	root.SetOut(io.Discard)
 	cmd := root
@@ -67,9 +70,10 @@ func understand(t *testing.T, args ...string) (got, stderr string) {
 		root.SetArgs(args)
 		cmd, err = root.ExecuteContextC(t.Context())
 	}
+
 	c.Report(t.Context(), cmd, err)
 	if out.Len() > 0 {
-		t.Errorf("%v: standard output has %q", args, out.String())
+		t.Errorf("iapmesh %v printed %q to standard output, want nothing", args, out.String())
 	}
 	return got, errs.String()
 }
@@ -78,18 +82,19 @@ func TestEachReleasedCommandWorksOrNamesItsSuccessor(t *testing.T) {
 	t.Parallel()
 	commands, flags := compat.Commands(), compat.Flags()
 	used := map[string]bool{}
-	for _, line := range released01(t, "commands.txt") {
+	for _, line := range readRelease01List(t, "commands.txt") {
 		parts := strings.Split(line, "|")
 		name := strings.TrimSpace(parts[0])
 		for _, flag := range append(strings.Fields(parts[2]), "") {
 			typed := slices.Concat(strings.Fields(parts[1]), strings.Fields(flag))
-			args, want := strings.Fields(name), []string(nil) // want: a pattern for each line of stderr
+			args, want := strings.Fields(name), []string(nil) // want holds a pattern for each line of standard error
 			removed := ""
 			if i := slices.IndexFunc(commands, func(c compat.Command) bool { return c.Old == name }); i >= 0 &&
 				(name != "node" || flag != "") {
 				used[name], removed = true, commands[i].Instead
 				want = append(want, "hint: iapmesh "+name+`: .*"iapmesh `+commands[i].New+`"`)
 			}
+
 			for _, word := range typed {
 				word, whole := strings.CutSuffix(word, "!")
 				words := []string{word}
@@ -104,23 +109,26 @@ func TestEachReleasedCommandWorksOrNamesItsSuccessor(t *testing.T) {
 					}
 				}
 			}
+
 			if name == compat.ControlRemove || name == compat.SealShow {
-				args = append(args, "--timeout=0") // ends it after its line is understood, before it does work
+				args = append(args, "--timeout=0") // makes the command fail after parsing, before it does any work
 				want = append(want, "error: .*--timeout 0s", "Run ")
 			}
-			_, stderr := understand(t, args...)
+
+			_, stderr := parseCommandLine(t, args...)
 			switch {
 			case removed != "":
 				if !strings.Contains(stderr, "was removed\nInstead: "+removed) {
-					t.Errorf("iapmesh %v does not say what to use: %s", args, stderr)
+					t.Errorf("iapmesh %v printed %s, want it to name the replacement of the removed command or flag", args, stderr)
 				}
 			case !regexp.MustCompile(`^` + strings.Join(append(want, ""), `.*\n`) + `$`).MatchString(stderr):
 				t.Errorf("iapmesh %v: standard error is %q, want the lines %q", args, stderr, want)
 			}
 		}
 	}
+
 	if want := len(commands) + len(flags); len(used) != want {
-		t.Errorf("the tables have %d rows, but only these are names of 0.1: %v", want, used)
+		t.Errorf("the compat tables have %d rows, want each to match a name of release 0.1; matched: %v", want, used)
 	}
 }
 
@@ -145,31 +153,32 @@ func TestOldCommandLinesKeepTheirMeaning(t *testing.T) {
 		"snapshot restore --found s":            "snapshot restore s --new-mesh=true",
 		"revocations lift user okta/ana":        "delete revocation okta/ana",
 		"key inspect --file -":                  "check --key-file=-",
-		// Today's commands of the same words.
+		// Current commands that begin with the same words.
 		"node quarantine px-1 --reason r": "node quarantine px-1 --reason=r",
 		"dev --data-dir hosts":            "dev --data-dir=hosts",
-		// Nothing runs.
+		// For these lines, no command may run.
 		"node": "", "node --profile p": "", "node revok px-1 --reason r": "",
 		"revocations lift session okta/ana": "", "revocations lift user 0123": "", "revocations lift node px-1": "",
 		"key issue --selector a --routes b": "", "audit tail --lines 1 -n 2": "",
 		"audit query --since 1h --from 2h": "",
 		"snapshot inspect a --snapshot b":  "", "snapshot inspect a b": "", "apply -f m --wait=some": "",
 	} {
-		if got, stderr := understand(t, strings.Fields(old)...); got != want {
+		if got, stderr := parseCommandLine(t, strings.Fields(old)...); got != want {
 			t.Errorf("iapmesh %s\n got: %q\nwant: %q\n%s", old, got, want, stderr)
 		}
 	}
 }
 
-func TestNoHelpShowsAnOldName(t *testing.T) {
+func TestHelpAndCompletionOmitOldNames(t *testing.T) {
 	t.Parallel()
 	show := func(args ...string) string {
 		var out bytes.Buffer
 		if status := run(t.Context(), args, nil, &out, io.Discard); status != 0 {
-			t.Errorf("iapmesh %v: exit status %d", args, status)
+			t.Errorf("iapmesh %v: exit status = %d, want 0", args, status)
 		}
 		return out.String()
 	}
+
 	manual := strings.ReplaceAll(show("manual"), `\-`, "-")
 	for _, c := range compat.Commands() {
 		words := strings.Fields(c.Old)
@@ -177,21 +186,22 @@ func TestNoHelpShowsAnOldName(t *testing.T) {
 			continue
 		}
 		if strings.Contains(manual, "iapmesh "+c.Old+" ") || strings.Contains(manual, "iapmesh "+c.Old+"\n") {
-			t.Errorf("the manual has %q", c.Old)
+			t.Errorf("the manual mentions the old command %q, want it omitted", c.Old)
 		}
 		offered := show(slices.Concat([]string{"__complete"}, words[:len(words)-1], []string{""})...)
 		if strings.Contains("\n"+offered, "\n"+words[len(words)-1]+"\t") {
-			t.Errorf("completion offers %q", c.Old)
+			t.Errorf("completion offers the old command %q, want it omitted", c.Old)
 		}
 	}
+
 	for _, f := range compat.Flags() {
 		if f.Command != "" && strings.Contains(show(append(strings.Fields(f.Command), "--help")...), " "+f.Old+" ") {
-			t.Errorf("the help of %q has %s", f.Command, f.Old)
+			t.Errorf("the help of %q mentions the old flag %s, want it omitted", f.Command, f.Old)
 		}
 	}
 }
 
-func TestAdviceNamesTodaysCommands(t *testing.T) {
+func TestMigrationAdviceNamesExistingCommands(t *testing.T) {
 	t.Parallel()
 	var advice string
 	for _, c := range compat.Commands() {
@@ -206,6 +216,7 @@ func TestAdviceNamesTodaysCommands(t *testing.T) {
 	for _, m := range compat.Metrics() {
 		advice += `"` + m.Instead + "\"\n"
 	}
+
 	for _, match := range regexp.MustCompile(`"iapmesh ([^"]+)"`).FindAllStringSubmatch(advice, -1) {
 		cmd, rest, _ := newRootCommand(cli.New(nil, nil, nil)).Find(strings.Fields(match[1]))
 		cmd.InitDefaultHelpFlag()
@@ -213,17 +224,19 @@ func TestAdviceNamesTodaysCommands(t *testing.T) {
 		if cmd.Name() == "get" || cmd.Name() == "describe" {
 			bad = !slices.ContainsFunc(admincmd.ObjectTypes(), func(o admincmd.ObjectType) bool { return slices.Contains(o.Names, rest[0]) })
 		}
+
 		for _, word := range rest {
 			name, isFlag := strings.CutPrefix(word, "--")
 			bad = bad || isFlag && cmd.Flags().Lookup(name) == nil
 		}
 		if bad {
-			t.Errorf("there is no command %s", match[0])
+			t.Errorf("the advice names the command %s, which does not exist", match[0])
 		}
 	}
 }
 
-// readOld reads a document of a kind of mesh.yaml, or of "node" or "tests", as the commands do.
+// readOld parses a document with the given fields as the commands do. kind is a resource kind of mesh.yaml,
+// or "node" or "tests".
 func readOld(kind, fields string) (err error) {
 	switch kind {
 	case "node":
@@ -239,11 +252,12 @@ func readOld(kind, fields string) (err error) {
 func TestEachReleasedFieldIsReadOrNamesItsSuccessor(t *testing.T) {
 	t.Parallel()
 	var removed []string
-	for _, line := range released01(t, "fields.txt") {
+	for _, line := range readRelease01List(t, "fields.txt") {
 		kind, path, _ := strings.Cut(line, " ")
 		if path == "kind" {
 			continue
 		}
+
 		text := "x"
 		for _, key := range slices.Backward(strings.Split(path, ".")) {
 			if key, list := strings.CutSuffix(key, "[]"); list {
@@ -252,23 +266,25 @@ func TestEachReleasedFieldIsReadOrNamesItsSuccessor(t *testing.T) {
 				text = "{" + key + ": " + text + "}"
 			}
 		}
-		for _, err := range fault.List(readOld(kind, text[1:len(text)-1])) { // most say that x is no good value
+
+		for _, err := range fault.List(readOld(kind, text[1:len(text)-1])) { // most errors only say that x is not a valid value
 			if strings.Contains(err.Error(), "unknown field") {
-				t.Errorf("%s: %v", line, err)
+				t.Errorf("the field %s of release 0.1 is reported as unknown, want it read or explained: %v", line, err)
 			}
 			if _, advice, ok := strings.Cut(err.Error(), "this field was removed: "); ok {
 				removed = append(removed, advice)
 			}
 		}
 	}
+
 	for _, f := range compat.Fields() {
 		if f.New == "" && !slices.Contains(removed, f.Instead) {
-			t.Errorf("no field of 0.1 gives the advice for %s", f.Old)
+			t.Errorf("no field of release 0.1 triggers the advice for the removed field %s", f.Old)
 		}
 	}
 }
 
-func TestOldFieldsAreStoredAsTodays(t *testing.T) {
+func TestOldFieldsAreStoredAsCurrentFields(t *testing.T) {
 	t.Parallel()
 	const (
 		route    = "kind: Route\nname: r\nhosts: [r.test]\nupstreams: [{url: \"http://r:80\"}]\n"
@@ -296,13 +312,14 @@ func TestOldFieldsAreStoredAsTodays(t *testing.T) {
 		got, err := resource.Parse("f", []byte(tc.head+tc.old))
 		if tc.problem != "" {
 			if !fault.Is(err, fault.Invalid) || !strings.Contains(err.Error(), tc.problem) {
-				t.Errorf("%s: %v, want %q", tc.old, err, tc.problem)
+				t.Errorf("Parse of %s: got error %v, want Invalid with %q", tc.old, err, tc.problem)
 			}
 			continue
 		}
+
 		want, errToday := resource.Parse("f", []byte(tc.head+tc.today))
 		if err != nil || errToday != nil || !bytes.Equal(got[0].JSON, want[0].JSON) {
-			t.Errorf("%s: got %v, %v, want %v, %v", tc.old, got, err, want, errToday)
+			t.Errorf("Parse of %s = %v, %v; want the same as with the current field: %v, %v", tc.old, got, err, want, errToday)
 		}
 	}
 }

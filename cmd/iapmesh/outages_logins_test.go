@@ -20,8 +20,9 @@ func loginOutages() []outage {
 	}
 }
 
-// refusedToken is repaired at the cluster, so only a probe can show that.
-func refusedToken(s *scene) breakdown {
+// refusedToken makes a Kubernetes cluster refuse the route's token. The repair happens at the cluster, so
+// only a probe can detect it.
+func refusedToken(s *meshFixture) injectedFault {
 	ana := s.home.SignIn("ana@example.com")
 	var refuses atomic.Bool
 	cluster := s.mesh.Serve(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -29,6 +30,7 @@ func refusedToken(s *scene) breakdown {
 			w.WriteHeader(http.StatusUnauthorized)
 		}
 	}))
+
 	s.setSecret("token", "Bearer of-the-mesh")
 	s.mesh.Apply(fmt.Sprintf("{kind: Route, name: echo, hosts: [%s], kubernetes: {}, identity_providers: [dev], "+
 		"allow: [{authenticated: true}], upstreams: [{url: %q, ca: %q}], secret_headers: {Authorization: token}}",
@@ -44,7 +46,8 @@ func refusedToken(s *scene) breakdown {
 		}
 	}
 	kubectl.Jar = nil
-	return breakdown{
+
+	return injectedFault{
 		served: func() bool {
 			res, err := kubectl.Do(r)
 			return err == nil && res.Body.Close() == nil && res.StatusCode == http.StatusOK
@@ -52,7 +55,7 @@ func refusedToken(s *scene) breakdown {
 		breaks: func() { refuses.Store(true) },
 		repairs: func() {
 			refuses.Store(false)
-			s.mesh.Drift(12 * time.Second) // the table hurries on to the next probe
+			s.mesh.Drift(12 * time.Second) // advances the clock toward the next probe
 		},
 	}
 }

@@ -16,33 +16,34 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// The rule for warnings: if the users of a route cannot be served, a warning names the route and the cause.
-// When they can, it is gone without any traffic.
+// These tests check the rule for warnings: if the users of a route cannot be served, a warning names the
+// route and the cause. Once they can be served again, the warning clears without any traffic.
 
-// outage is a row of the table: one way in which the users of a route fail.
+// outage is a row in the table of outages: one way in which a route can fail for its users.
 type outage struct {
 	name string
-	// The warnings that status and doctor must show: the kind as the docs write it, a space and a part of the
-	// text.
+	// The warnings that status and doctor must show. Each is the kind as the docs spell it, a space, and a
+	// part of the text.
 	causes []string
-	route  string // one of the warnings must name it
+	route  string // the route that one of the warnings must name
 	// The route still works through another proxy, so no warning about a region or a listener may list it.
 	failsOver bool
-	once      string // doctor must say it exactly once; may be empty
-	// How often users must fail before the mesh can know. 0: the warning comes before any user has tried.
+	once      string // a text that doctor must print exactly once; may be empty
+	// The number of failed user requests that the mesh needs to detect the outage. If 0, the warning must
+	// appear before any user has tried.
 	failures    int
-	byDoctor    bool     // a run of doctor must begin the warning, before any user has tried
-	moreRegions []string // with a control node and proxy each
-	setUp       func(s *scene) breakdown
+	byDoctor    bool     // a run of doctor must trigger the warning, before any user has tried
+	moreRegions []string // additional regions, each with a control node and proxy
+	setUp       func(s *meshFixture) injectedFault
 }
 
-// breakdown is a fault of a mesh that works.
-type breakdown struct {
-	served          func() bool // one attempt of a user
+// injectedFault is a fault that can be injected into a working mesh, and repaired again.
+type injectedFault struct {
+	served          func() bool // makes one attempt as a user, and reports whether it succeeded
 	breaks, repairs func()
 }
 
-// outages is the table.
+// outages returns the table of all outages.
 func outages() []outage {
 	return slices.Concat(
 		loginOutages(),
@@ -56,18 +57,19 @@ func outages() []outage {
 	)
 }
 
-// scene is a mesh with the routes echo and billing, and its administrator. Its first node is in eu-west.
-type scene struct {
+// meshFixture is a mesh with the routes echo and billing, and its administrator's CLI. Its first node is in
+// eu-west.
+type meshFixture struct {
 	*commandLine
 	home *nodetest.Region
 }
 
-// getsIn is a user who signs in with a new browser, and opens echo.
-func getsIn(at *nodetest.Region) func() bool {
+// canSignInAt returns a check that a user can sign in with a new browser and open the route echo.
+func canSignInAt(at *nodetest.Region) func() bool {
 	return func() bool { return at.Admits("ana@example.com", nodetest.EchoHost, "/whoami") }
 }
 
-func TestEachOutageIsNamedAndEndsWithItsRepair(t *testing.T) {
+func TestEveryOutageRaisesWarningUntilRepaired(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -75,11 +77,11 @@ func TestEachOutageIsNamedAndEndsWithItsRepair(t *testing.T) {
 		t.Run(row.name, func(t *testing.T) {
 			t.Parallel()
 			mesh := nodetest.StartWithDevices(t, append([]string{"eu-west"}, row.moreRegions...)...)
-			s := &scene{newCommandLine(t, mesh), mesh.In("eu-west")}
+			s := &meshFixture{newCommandLine(t, mesh), mesh.In("eu-west")}
 			fault := row.setUp(s)
 			fails := func() bool { return !fault.served() }
 			mesh.Eventually("that a user is served at first", fault.served)
-			s.awaitStatus("no warning at first", 0, isGreen)
+			s.awaitStatus("no warning at first", 0, hasNoWarnings)
 
 			fault.breaks()
 			for range row.failures {
@@ -91,6 +93,7 @@ func TestEachOutageIsNamedAndEndsWithItsRepair(t *testing.T) {
 			s.awaitStatus(fmt.Sprintf("warnings of %q that name %s", row.causes, row.route), 30*time.Second,
 				row.isNamedBy)
 			mesh.Eventually("that a user fails", fails)
+
 			var findings []string
 			for _, cause := range row.causes {
 				_, text, _ := strings.Cut(cause, " ")
@@ -98,18 +101,18 @@ func TestEachOutageIsNamedAndEndsWithItsRepair(t *testing.T) {
 			}
 			said := s.doctorSays(1, findings...)
 			if row.once != "" && strings.Count(said, row.once) != 1 {
-				t.Errorf("doctor does not say %q once:\n%s", row.once, said)
+				t.Errorf("want doctor to print %q exactly once, got:\n%s", row.once, said)
 			}
 
 			fault.repairs()
-			s.awaitStatus("no warning after the repair", 20*time.Second, isGreen)
+			s.awaitStatus("no warning after the repair", 20*time.Second, hasNoWarnings)
 			s.doctorSays(0)
 			mesh.Eventually("that a user is served again", fault.served)
 		})
 	}
 }
 
-func isGreen(warnings []*iapmeshv1.Warning) bool { return len(warnings) == 0 }
+func hasNoWarnings(warnings []*iapmeshv1.Warning) bool { return len(warnings) == 0 }
 
 func (o outage) isNamedBy(warnings []*iapmeshv1.Warning) bool {
 	for _, cause := range o.causes {
@@ -134,18 +137,20 @@ func (o outage) isNamedBy(warnings []*iapmeshv1.Warning) bool {
 	})
 }
 
-// awaitStatus runs status until its warnings are as wanted. Meanwhile it moves the clocks of the nodes on by
-// at most hurry. All moves together stay below the minute by which the identity provider's clock may differ.
-func (s *scene) awaitStatus(what string, hurry time.Duration, wanted func([]*iapmeshv1.Warning) bool) {
+// awaitStatus runs status until its warnings satisfy wanted. While it waits, it advances the nodes' clocks
+// by at most hurry. All advances together must stay below one minute, the clock skew that is tolerated for
+// the identity provider.
+func (s *meshFixture) awaitStatus(what string, hurry time.Duration, wanted func([]*iapmeshv1.Warning) bool) {
 	s.t.Helper()
 	const step = 2 * time.Second
 	var status iapmeshv1.Status
 	arrived := false
 	defer func() {
 		if !arrived {
-			s.t.Logf("the last warnings: %v", status.Warnings)
+			s.t.Logf("last warnings in the status: %v", status.Warnings)
 		}
 	}()
+
 	stepped := time.Now()
 	s.mesh.Eventually(what, func() bool {
 		out, exit := s.run("status", "-o", "json")
@@ -153,13 +158,15 @@ func (s *scene) awaitStatus(what string, hurry time.Duration, wanted func([]*iap
 			return false
 		}
 		if err := protojson.Unmarshal([]byte(out), &status); err != nil {
-			s.t.Fatalf("%v: %s", err, out)
+			s.t.Fatalf("the output of status is not valid JSON: %v: %s", err, out)
 		}
+
 		for _, w := range status.Warnings {
 			if w.Code == "" {
-				s.t.Fatalf("a warning has no code: %v", w)
+				s.t.Fatalf("warning %v has no code, want one", w)
 			}
 		}
+
 		arrived = wanted(status.Warnings)
 		if !arrived && hurry > 0 && time.Since(stepped) > step/10 {
 			s.mesh.Drift(step)

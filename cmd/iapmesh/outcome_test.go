@@ -30,7 +30,8 @@ import (
 	v1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// scriptedLeader is a control node that ends each attempt of a change as the test says.
+// scriptedLeader is a fake control node that handles each attempt of a change as the test's script
+// specifies.
 type scriptedLeader struct {
 	v1.UnimplementedKeyServiceServer
 	v1.UnimplementedInternalKeyServiceServer
@@ -40,12 +41,12 @@ type scriptedLeader struct {
 	dir, profile string
 	ca           keyring.Authority
 	caKey        ed25519.PrivateKey
-	ctx          context.Context // of the command
+	ctx          context.Context // the command's context, which interrupt cancels
 	interrupt    func()
 
 	mu        sync.Mutex
 	script    []scriptedAttempt
-	ids       []string // of the requests
+	ids       []string // the request IDs of all attempts
 	successor string   // the ID of the key that a rotation has registered
 	admins    []string // the IDs of the keys that it was asked to certify
 }
@@ -54,7 +55,7 @@ type scriptedLeader struct {
 type scriptedAttempt struct {
 	applies, interrupts bool
 	err                 error
-	changed             string // the trailer, which a leader of 0.6 does not send
+	changed             string // value of the "changed" trailer, which a leader of release 0.6 does not send
 }
 
 func lostResponse() scriptedAttempt {
@@ -194,7 +195,7 @@ func (s *scriptedLeader) files() (names []string) {
 	return names
 }
 
-func TestNewKeyIsOnlyDiscardedAfterAKnownFailure(t *testing.T) {
+func TestNewKeyIsDiscardedOnlyAfterKnownFailure(t *testing.T) {
 	t.Parallel()
 	unavailable := fault.New(fault.Unavailable, "not now")
 
@@ -223,7 +224,8 @@ func TestNewKeyIsOnlyDiscardedAfterAKnownFailure(t *testing.T) {
 				kept := strings.HasPrefix(stdout, "iapk_") || len(leader.files()) > 0
 				unknown := strings.Contains(stderr, "may have been applied. To check: iapmesh get keys")
 				if status != tc.status || kept != tc.kept || unknown != tc.unknown {
-					t.Errorf("status %d, key kept: %t, and it says: %s", status, kept, stderr)
+					t.Errorf("exit status = %d, key kept = %t; want %d, %t and unknown outcome reported = %t; stderr: %s",
+						status, kept, tc.status, tc.kept, tc.unknown, stderr)
 				}
 
 				leader.mu.Lock()
@@ -243,7 +245,7 @@ func TestRerunCompletesInterruptedProfile(t *testing.T) {
 		refusedAttempt(), scriptedAttempt{applies: true})
 
 	if status, _, _ := leader.run(t.Context(), command); status != 1 || len(leader.files()) > 0 {
-		t.Fatalf("a refusal has status %d, and leaves %v", status, leader.files())
+		t.Fatalf("after a refusal: exit status = %d, files = %v; want 1 and no files", status, leader.files())
 	}
 
 	_, _, stderr := leader.run(leader.ctx, command)
@@ -256,23 +258,24 @@ func TestRerunCompletesInterruptedProfile(t *testing.T) {
 	pending := filepath.Join(leader.dir, "bob.json.bob.pending")
 	must.Do(t, os.Chmod(pending, 0o666))
 	if _, _, stderr := leader.run(t.Context(), command); !strings.Contains(stderr, "not a private file") {
-		t.Errorf("a key that others can write is not refused: %s", stderr)
+		t.Errorf("stderr with a world-writable pending key = %s, want \"not a private file\"", stderr)
 	}
 	must.Do(t, os.Chmod(pending, 0o600))
 
-	leader.run(t.Context(), command) // this refusal says nothing about the interrupted command
+	leader.run(t.Context(), command) // this refusal must not discard the interrupted command's key
 	status, _, stderr := leader.run(t.Context(), command)
 	if status != 0 || !slices.Equal(leader.files(), []string{"bob.json"}) {
-		t.Fatalf("the rerun has status %d, and leaves %v: %s", status, leader.files(), stderr)
+		t.Fatalf("after the rerun: exit status = %d, files = %v; want 0 and only bob.json; stderr: %s",
+			status, leader.files(), stderr)
 	}
 
 	leader.mu.Lock()
 	defer leader.mu.Unlock()
 	if len(leader.admins) != 2 || leader.admins[0] != leader.admins[1] {
-		t.Errorf("the rerun has used another key: %v", leader.admins)
+		t.Errorf("certified keys = %v, want the same key twice", leader.admins)
 	}
 	if len(slices.Compact(leader.ids)) != 4 {
-		t.Errorf("separate commands share a request ID: %v", leader.ids)
+		t.Errorf("request IDs = %v, want 4 different ones, one per command", leader.ids)
 	}
 }
 
@@ -285,18 +288,18 @@ func TestClientReportsUnknownOutcome(t *testing.T) {
 	for _, want := range []bool{true, false} {
 		_, err := v1.NewKeyServiceClient(mesh.Conn()).RotateKey(t.Context(), &v1.RotateKeyRequest{})
 		if client.OutcomeUnknown(err) != want || client.InfoOf(err).Code != "invalid" {
-			t.Errorf("OutcomeUnknown(%v) should be %t", err, want)
+			t.Errorf("want OutcomeUnknown(%v) = %t, and the error code \"invalid\"", err, want)
 		}
 	}
 }
 
-func TestEveryChangeHasACommandThatShowsIt(t *testing.T) {
+func TestEveryMutatingRPCHasCommandThatShowsResult(t *testing.T) {
 	t.Parallel()
 	fallback := cli.CommandThatShows(profile.Change{Method: "/iapmesh.v1.Unknown/Method"})
 
 	for method, row := range rpctable.All() {
 		if row.Mutates && row.Role != "" && cli.CommandThatShows(profile.Change{Method: method}) == fallback {
-			t.Errorf("%s: add it to cli.CommandThatShows", method)
+			t.Errorf("the mutating RPC %s has no entry in cli.CommandThatShows; add one", method)
 		}
 	}
 }

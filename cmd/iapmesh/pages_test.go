@@ -12,8 +12,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// twoPages is a leader with okta/new on the first page of each list, and okta/old on the second. Without
-// paging, it ignores filters and tokens as release 0.4 does.
+// twoPages returns a fake leader with okta/new on the first page of each list, and okta/old on the second.
+// If paging is false, it ignores filters and page tokens, as release 0.4 does.
 func twoPages(paging bool) grpc.StreamHandler {
 	page := func(wanted string) (user, next string) {
 		if !paging {
@@ -54,9 +54,10 @@ func twoPages(paging bool) grpc.StreamHandler {
 	}
 }
 
-func TestListsArePagedOrCalledIncomplete(t *testing.T) {
+func TestListsArePagedOrReportedIncomplete(t *testing.T) {
 	t.Parallel()
-	current, older := hostileMesh(t, twoPages(true)), hostileMesh(t, twoPages(false))
+	current, older := startFakeMesh(t, twoPages(true)), startFakeMesh(t, twoPages(false))
+
 	for _, tc := range []struct {
 		profile, command, want string
 		fails                  bool
@@ -80,7 +81,8 @@ func TestListsArePagedOrCalledIncomplete(t *testing.T) {
 		args := append(strings.Fields(tc.command), "--profile", tc.profile, "--timeout", patience.String())
 		status := run(t.Context(), args, strings.NewReader(""), &stdout, &stderr)
 		if out := stdout.String() + stderr.String(); !strings.Contains(out, tc.want) || (status != 0) != tc.fails {
-			t.Errorf("%s (older leader: %v): status %d, want %q in:\n%s", tc.command, tc.profile == older, status, tc.want, out)
+			t.Errorf("%s (older leader: %v): exit status = %d, want failure = %v and %q in:\n%s",
+				tc.command, tc.profile == older, status, tc.fails, tc.want, out)
 		}
 	}
 }

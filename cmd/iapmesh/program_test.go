@@ -10,7 +10,8 @@ import (
 	"syscall"
 )
 
-// gatewayRoutesYAML has two routes that nobody may use. It takes their ports.
+// gatewayRoutesYAML defines a PostgreSQL route and an SSH route that nobody may use. Its format arguments
+// are their ports.
 const gatewayRoutesYAML = `---
 kind: Route
 name: postgres
@@ -31,8 +32,9 @@ ssh: {accounts: [deploy]}
 allow: [{groups: [dev/nobody]}]
 `
 
-// pgClient logs in as its environment says, and prints all that it gets. With an argument, it first sends
-// signals to its parent, and prints those that it gets itself.
+// pgClient logs in to PostgreSQL with the settings in its environment, and prints everything that it
+// receives. If it has an argument, it first sends signals to its parent, and prints the signals that it
+// gets back.
 func pgClient() {
 	if len(os.Args) > 1 {
 		got := make(chan os.Signal, 1)
@@ -45,10 +47,12 @@ func pgClient() {
 			fmt.Println(<-got)
 		}
 	}
+
 	c, err := net.Dial("tcp", net.JoinHostPort(os.Getenv("PGHOST"), os.Getenv("PGPORT")))
 	if err != nil {
 		log.Fatal(err)
 	}
+
 	password := os.Getenv("PGPASSWORD")
 	fmt.Fprintf(c, "\x00\x00\x00\x09\x00\x03\x00\x00\x00p\x00\x00\x00%c%s\x00", len(password)+5, password)
 	all, _ := io.ReadAll(c)

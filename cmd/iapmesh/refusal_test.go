@@ -13,9 +13,9 @@ import (
 
 var requestOnPage = regexp.MustCompile(`<span class="copy"><code>([0-9a-f]{32})<`)
 
-// A user sends a screenshot of an error page: the id on it tells the administrator who was refused, where and
-// why.
-func TestTheRequestIDOnAPageLeadsToTheReason(t *testing.T) {
+// A user sends a screenshot of an error page. The request ID on it must tell the administrator who was
+// refused, where and why.
+func TestRequestIDOnErrorPageLeadsToReason(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -25,6 +25,7 @@ func TestTheRequestIDOnAPageLeadsToTheReason(t *testing.T) {
 	mesh.Apply(strings.Replace(mesh.Configuration(), "allow: [{authenticated: true}]",
 		"allow: [{authenticated: true}]\n---\nkind: Route\nname: gone\nhosts: [echo.localhost]\n"+
 			"path: /gone\nupstreams: [{url: http://127.0.0.1:1}]\nallow: [{anyone: true}]", 1))
+
 	attempt := ana.BeginSignIn(eu)
 	stranger := "a user who is not signed in was refused at "
 	pages := map[string]struct{ host, path, want string }{
@@ -47,24 +48,27 @@ func TestTheRequestIDOnAPageLeadsToTheReason(t *testing.T) {
 		"a foreign address":  {nodetest.EchoHost, "/.iapmesh/sign_in?rd=//evil.example.com/", stranger},
 		"an unknown purpose": {nodetest.SignInHost, "/.iapmesh/sign_in?provider=x", stranger},
 	}
+
 	ids := map[string]string{}
 	for name, tc := range pages {
 		page := ana.Visit(eu, tc.host, tc.path)
 		body, err := io.ReadAll(page.Body)
 		id := requestOnPage.FindSubmatch(body)
 		if err != nil || page.StatusCode < http.StatusBadRequest || id == nil {
-			t.Errorf("%s: %s, %v: %s", name, page.Status, err, body)
+			t.Errorf("%s: status %s, read error %v; want an error page with a request ID, got: %s",
+				name, page.Status, err, body)
 			continue
 		}
 		ids[name] = string(id[1])
 	}
+
 	for name, id := range ids {
 		out := cli.eventually(nil, "audit", "query", "--request", id)
 		if first, _, _ := strings.Cut(out, "\n"); !strings.Contains(first, pages[name].want) {
-			t.Errorf("%s: the first line does not tell %q: %s", name, pages[name].want, out)
+			t.Errorf("%s: want %q in the first line of the audit query, got: %s", name, pages[name].want, out)
 		}
 		if name == "not in the group" && !strings.Contains(out, ": 1 that no policy names.\n") {
-			t.Errorf("%s: the second line does not tell the groups: %s", name, out)
+			t.Errorf("%s: want a line about the user's groups in the audit query, got: %s", name, out)
 		}
 	}
 }

@@ -22,7 +22,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// zoneRouteFile writes a route of the zone shop.
+// zoneRouteFile writes a file with a route in the zone shop, and returns its path.
 func zoneRouteFile(t *testing.T, host string) string {
 	t.Helper()
 	file := filepath.Join(t.TempDir(), "mesh.yaml")
@@ -35,7 +35,7 @@ func (c *commandLine) exitsWith(status int, lines ...string) {
 	c.t.Helper()
 	for _, line := range lines {
 		if _, got := c.run(strings.Fields(line)...); got != status {
-			c.t.Errorf("iapmesh %s: status %d, want %d", line, got, status)
+			c.t.Errorf("iapmesh %s: exit status = %d, want %d", line, got, status)
 		}
 	}
 }
@@ -85,7 +85,7 @@ func TestOnlyForbiddenCommandsAreRecordedAsRefusals(t *testing.T) {
 		t.Errorf("want one refusal of the editor, got %+v", got)
 	}
 
-	// Signing out is no refusal, but the use of a copy of the profile is.
+	// Signing out is not recorded as a refusal, but using a copy of the profile afterwards is.
 	copied := &commandLine{t, mesh, must.Get(login.Save(filepath.Join(t.TempDir(), "copy.json")))}
 	editor.exitsWith(0, "admin logout")
 	copied.run("get", "routes")
@@ -99,11 +99,11 @@ func TestOnlyForbiddenCommandsAreRecordedAsRefusals(t *testing.T) {
 	client := must.Get(must.Get(profile.Load(viewer.profile)).Dial())
 	defer client.Close()
 	if err := client.CallNode(t.Context(), "", mesh.In("eu-west").API(), listAdmins); err == nil {
-		t.Error("a revoked profile works")
+		t.Error("a call with a revoked profile succeeded, want it refused")
 	}
 	got = scenario.RefusalsUntil(t, mesh, "admin/watcher", isRevoked)
 	if r := got[len(got)-1]; r.Detail["call"] != "connect" || r.SourceIP != "127.0.0.1" {
-		t.Errorf("the use of a revoked profile is recorded as %+v", r)
+		t.Errorf("record of the revoked profile's use = %+v, want call \"connect\" from 127.0.0.1", r)
 	}
 }
 

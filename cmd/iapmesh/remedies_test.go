@@ -15,21 +15,23 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-func TestTheAdvisedSecretSetRuns(t *testing.T) {
+func TestAdvisedSetSecretCommandIsValid(t *testing.T) {
 	t.Parallel()
 	for _, where := range [][2]string{{}, {"eu-west"}, {"plant", "plant-*,tag:env=prod"}} {
 		advice := phrase.SetSecret("token" + keyring.RegionFlags(where[0], where[1]))
 		words := strings.Fields(strings.ReplaceAll(advice, "'", ""))
+
 		cmd, rest, err := newRootCommand(cli.New(nil, nil, nil)).Find(words[1:])
 		if err != nil || cmd.CommandPath() != "iapmesh set secret" {
-			t.Fatalf("%s: %v", advice, err)
+			t.Fatalf("the advice %s does not resolve to \"iapmesh set secret\"; error: %v", advice, err)
 		}
 		if err := cmd.ParseFlags(rest); err != nil {
-			t.Fatalf("%s: %v", advice, err)
+			t.Fatalf("the advice %s has invalid flags: %v", advice, err)
 		}
 		if err := cmd.ValidateArgs(cmd.Flags().Args()); err != nil {
-			t.Errorf("%s: %v", advice, err)
+			t.Errorf("the advice %s has invalid arguments: %v", advice, err)
 		}
+
 		for flag, want := range map[string]string{"file": "FILE", "region": where[0], "routes": where[1]} {
 			if got := cmd.Flag(flag).Value.String(); got != want {
 				t.Errorf("%s: --%s is %q, want %q", advice, flag, got, want)
@@ -38,28 +40,31 @@ func TestTheAdvisedSecretSetRuns(t *testing.T) {
 	}
 }
 
-func TestDoctorAdvisesToReplaceTheSecretThatTheProxyUses(t *testing.T) {
+func TestDoctorAdvisesReplacingSecretThatProxyUses(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
 	mesh := nodetest.Start(t, "eu-west")
-	s := &scene{newCommandLine(t, mesh), mesh.In("eu-west")}
+	s := &meshFixture{newCommandLine(t, mesh), mesh.In("eu-west")}
 	refusedToken(s).breaks()
+
 	advises := func(command string) {
 		mesh.Eventually("that doctor advises "+command, func() bool {
 			out, _ := s.run("doctor", "-o", "json")
 			return strings.Contains(out, command)
 		})
 	}
+
 	advises("iapmesh set secret token --file FILE")
 	s.setSecret("token", "Bearer of-the-region", "--region", "eu-west")
 	advises("iapmesh set secret token --region eu-west --file FILE")
 }
 
-func TestNoRemedyWritesSecretSetWithoutItsFile(t *testing.T) {
+func TestAdviceToSetSecretAlwaysIncludesFileFlag(t *testing.T) {
 	t.Parallel()
 	const root = "../.."
-	code := regexp.MustCompile(`(?m)^\s*[^/\s].*iapmesh set secret.*$`) // a line that is no comment
+	code := regexp.MustCompile(`(?m)^\s*[^/\s].*iapmesh set secret.*$`) // matches only lines that are not comments
+
 	err := filepath.WalkDir(root, func(path string, d fs.DirEntry, err error) error {
 		switch {
 		case err != nil:
@@ -69,13 +74,14 @@ func TestNoRemedyWritesSecretSetWithoutItsFile(t *testing.T) {
 		case !strings.HasSuffix(path, ".go") || strings.HasSuffix(path, "_test.go"):
 			return nil
 		}
+
 		source, err := os.ReadFile(path)
 		if !strings.Contains(string(source), "iapmesh set secret") {
 			return err
 		}
 		for _, line := range code.FindAllString(string(source), -1) {
 			if !strings.Contains(line, " --file ") && !strings.Contains(line, `use "iapmesh set secret".`) {
-				t.Errorf("%s: use phrase.SetSecret in: %s", path, line)
+				t.Errorf("%s advises \"set secret\" without --file; use phrase.SetSecret in: %s", path, line)
 			}
 		}
 		return nil

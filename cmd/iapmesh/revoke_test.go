@@ -15,13 +15,14 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestAUserIsRevokedByEmailAddress(t *testing.T) {
+func TestRevokeUserByEmail(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
 	mesh := nodetest.Start(t, "eu-west")
 	session := mesh.In("eu-west").SignIn("ana@example.com")
 	line := newCommandLine(t, mesh)
+
 	line.eventually([]string{"revoked user " + session.Subject, "in force on 1 node"}, "revoke", "user",
 		"ana@example.com", "--wait")
 	mesh.In("eu-west").EventuallyRefuses(session)
@@ -29,24 +30,25 @@ func TestAUserIsRevokedByEmailAddress(t *testing.T) {
 		"ana@example.com")
 }
 
-func TestAnAdministratorWhoUsesOnlyTheConsoleIsRevokedByEmailAddress(t *testing.T) {
+func TestRevokeConsoleOnlyAdminByEmail(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
 	const ana = "ana@example.com"
 	mesh := nodetest.StartWithConsole(t, "eu-west")
 	browser, console := mesh.Browser(), mesh.In("eu-west").Console("/keys")
-	mesh.Eventually("ana is at the console", func() bool {
+	mesh.Eventually("ana has signed in to the console", func() bool {
 		page, err := browser.SignIn(t.Context(), console, ana, mesh.Password(ana))
 		return err == nil && page.StatusCode == http.StatusOK
 	})
+
 	newCommandLine(t, mesh).eventually([]string{"revoked user dev/"}, "revoke", "user", ana, "--wait")
 	if page, err := browser.Get(t.Context(), console); err != nil || page.Request.URL.String() == console {
-		t.Errorf("the browser is not sent to sign in again: %v", err)
+		t.Errorf("console request after the revocation: error %v; want a redirect to the sign-in page", err)
 	}
 }
 
-func TestALostLaptopStaysOut(t *testing.T) {
+func TestRevokedSessionsStayEndedAfterRevocationIsDeleted(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -55,40 +57,45 @@ func TestALostLaptopStaysOut(t *testing.T) {
 	eu, line := mesh.In("eu-west"), newCommandLine(t, mesh)
 	session, laptop, console := eu.SignIn(ana), mesh.Browser(), eu.Console("/keys")
 	signIn := func() {
-		mesh.Eventually("ana is at the console", func() bool {
+		mesh.Eventually("ana has signed in to the console", func() bool {
 			page, err := laptop.SignIn(t.Context(), console, ana, mesh.Password(ana))
 			return err == nil && page.Request.URL.String() == console && page.StatusCode == http.StatusOK
 		})
 	}
-	staysOut := func() {
+	checkLockedOut := func() {
 		t.Helper()
 		eu.EventuallyRefuses(session)
 		if page, err := laptop.Get(t.Context(), console); err != nil || page.Request.URL.String() == console {
-			t.Fatalf("a reload opens the console: %v", err)
+			t.Fatalf("reload of the console: error %v; want a redirect to the sign-in page", err)
 		}
 	}
+
 	signIn()
 	line.eventually([]string{"must reauthenticate"}, "revoke", "user", ana, "--wait")
-	staysOut()
+	checkLockedOut()
+
 	signIn()
 	line.eventually([]string{"blocked user"}, "revoke", "user", ana, "--block", "--wait")
 	line.eventually([]string{"stays blocked"}, "revoke", "user", ana, "--wait")
 	line.eventually([]string{"from before stay ended"}, "delete", "revocation", ana, "--wait")
-	staysOut()
+	checkLockedOut()
+
 	eu.EventuallyServes(eu.SignIn(ana))
 }
 
-func TestAUserIsRevokedByEmailAddressWithoutALeader(t *testing.T) {
+func TestRevokeUserByEmailWithoutLeader(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	mesh.AwaitVoters()
 	session, line := mesh.In("eu-west").SignIn("ana@example.com"), newCommandLine(t, mesh)
-	mesh.Eventually("the leader knows ana", func() bool { return len(mesh.SignedIn()) > 0 })
+	mesh.Eventually("the leader knows of ana's sign-in", func() bool { return len(mesh.SignedIn()) > 0 })
+
 	for _, region := range mesh.Regions() {
 		mesh.Cut(region.Name)
 	}
+
 	says := func(want string, args ...string) func() bool {
 		return func() bool {
 			var out, errs strings.Builder
@@ -97,6 +104,7 @@ func TestAUserIsRevokedByEmailAddressWithoutALeader(t *testing.T) {
 			return strings.Contains(out.String()+errs.String(), want)
 		}
 	}
+
 	mesh.Eventually("a read says that it may be stale", says("may be stale", "get", "revocations"))
 	mesh.Eventually("the revocation is signed",
 		says(session.Subject+" is refused now", "revoke", "user", "ana@example.com", "--block"))
@@ -113,6 +121,7 @@ func TestKeyNameIsRevokedWithoutLeader(t *testing.T) {
 	ids := []string{mesh.IssueKey("edge", nil).ID, mesh.RotateKeyWithGrace("edge", time.Hour).ID()}
 	line := newCommandLine(t, mesh)
 	mesh.AwaitRollout(&iapmeshv1.Rollout{Revision: mesh.Status().Revision})
+
 	for _, region := range mesh.Regions() {
 		mesh.Cut(region.Name)
 	}
@@ -122,7 +131,7 @@ func TestKeyNameIsRevokedWithoutLeader(t *testing.T) {
 		return out.String() + errs.String()
 	}
 
-	mesh.Eventually("no node leads", func() bool { return strings.Contains(output("get", "revocations"), "may be stale") })
+	mesh.Eventually("the mesh has no leader", func() bool { return strings.Contains(output("get", "revocations"), "may be stale") })
 	mesh.Eventually("the revocations are signed", func() bool {
 		return strings.Contains(output("key", "revoke", "edge", "--cascade", "keep"), "is refused now")
 	})
@@ -137,7 +146,7 @@ func TestKeyNameIsRevokedWithoutLeader(t *testing.T) {
 	}
 }
 
-func TestRevokeSessionCompletesAShortIDAndWarnsAboutAnUnknownOne(t *testing.T) {
+func TestRevokeSessionCompletesShortIDAndWarnsAboutUnknownID(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -145,6 +154,7 @@ func TestRevokeSessionCompletesAShortIDAndWarnsAboutAnUnknownOne(t *testing.T) {
 	eu, line := mesh.In("eu-west"), newCommandLine(t, mesh)
 	ana := eu.SignIn("ana@example.com")
 	line.eventually([]string{ana.User}, "get", "sessions")
+
 	var id string
 	must.Do(t, mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
 		resp, err := iapmeshv1.NewSessionServiceClient(conn).ListSessions(ctx, &iapmeshv1.ListSessionsRequest{}, o...)
@@ -154,9 +164,9 @@ func TestRevokeSessionCompletesAShortIDAndWarnsAboutAnUnknownOne(t *testing.T) {
 		return err
 	}))
 
-	line.says(0, "does not list this ID", "", "revoke", "session", id[:4], "--wait")
+	line.expectOutput(0, "does not list this ID", "", "revoke", "session", id[:4], "--wait")
 	eu.Serves(ana, http.StatusOK)
 
-	line.says(0, "revoked session "+id, "", "revoke", "session", strings.ToLower(id[:8]), "--wait")
+	line.expectOutput(0, "revoked session "+id, "", "revoke", "session", strings.ToLower(id[:8]), "--wait")
 	eu.EventuallyRefuses(ana)
 }

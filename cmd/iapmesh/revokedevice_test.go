@@ -22,21 +22,23 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// laptops is a DeviceAuthority of a mesh, with the web server of its CA. The route billing demands it.
-type laptops struct {
+// deviceAuthorityFixture is a mesh's DeviceAuthority named "laptops", with the web server of its CA. The
+// route billing requires one of its devices.
+type deviceAuthorityFixture struct {
 	*commandLine
-	ca     *mdm.CA
-	server *httptest.Server
-	list   atomic.Pointer[[]byte]
-	number int64
+	ca        *mdm.CA
+	server    *httptest.Server
+	list      atomic.Pointer[[]byte]
+	crlNumber int64
 }
 
-func addLaptops(line *commandLine) *laptops {
+func addLaptops(line *commandLine) *deviceAuthorityFixture {
 	line.t.Helper()
-	l := &laptops{commandLine: line}
+	l := &deviceAuthorityFixture{commandLine: line}
 	ca, err := mdm.New("Laptops")
 	l.must(err)
 	l.ca = ca
+
 	l.server = httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		_, _ = w.Write(*l.list.Load())
 	}))
@@ -46,60 +48,62 @@ func addLaptops(line *commandLine) *laptops {
 	return l
 }
 
-func (l *laptops) must(err error) {
+func (l *deviceAuthorityFixture) must(err error) {
 	l.t.Helper()
 	if err != nil {
 		l.t.Fatal(err)
 	}
 }
 
-// publish signs the next revocation list, which is out of date after life.
-func (l *laptops) publish(life time.Duration, serials ...*big.Int) {
+// publish signs the next revocation list, which expires after life.
+func (l *deviceAuthorityFixture) publish(life time.Duration, serials ...*big.Int) {
 	l.t.Helper()
-	l.number++
+	l.crlNumber++
 	now := l.mesh.Now()
-	list, err := l.ca.CRL(l.number, now, now.Add(life), serials...)
+	list, err := l.ca.CRL(l.crlNumber, now, now.Add(life), serials...)
 	l.must(err)
 	l.list.Store(&list)
 }
 
-// apply gives each list another address, so that the leader fetches it at once.
-func (l *laptops) apply() {
+// apply applies the configuration with a new CRL URL for each list, so that the leader fetches the list at
+// once.
+func (l *deviceAuthorityFixture) apply() {
 	l.t.Helper()
 	yaml := strings.Replace(l.mesh.In("eu-west").DeviceSettings(), "[dev/finance]",
 		"[dev/finance], devices: [laptops]", 1)
 	l.mesh.Apply(yaml + fmt.Sprintf("---\n{kind: DeviceAuthority, name: laptops, ca: %q, crl_url: '%s/%d.crl'}\n",
-		l.ca.PEM(), l.server.URL, l.number))
+		l.ca.PEM(), l.server.URL, l.crlNumber))
 }
 
-// view is the leader's state of now.
-func (l *laptops) view() *state.View {
+// view returns the leader's current state.
+func (l *deviceAuthorityFixture) view() *state.View {
 	l.t.Helper()
 	snapshot := l.mesh.Open(l.mesh.Save(rand.Text()))
 	v, _ := state.Build(snapshot.Entries, snapshot.Revision)
 	return v
 }
 
-func (l *laptops) device(v *state.View, id, serial string, life time.Duration) *identity.Device {
+func (l *deviceAuthorityFixture) device(v *state.View, id, serial string, life time.Duration) *identity.Device {
 	return &identity.Device{Authority: "laptops", ID: id, CA: v.Config.DeviceCAs[0].Fingerprint, Serial: serial,
 		Until: l.mesh.Now().Add(life)}
 }
 
-// mint makes a session of ana on a device, as a node does after the check of its certificate.
-func (l *laptops) mint(at *nodetest.Region, id, serial string, life time.Duration) (*nodetest.Session, error) {
+// mint creates a session for ana on a device, as a node does after it has checked the device's certificate.
+func (l *deviceAuthorityFixture) mint(at *nodetest.Region, id, serial string, life time.Duration) (*nodetest.Session, error) {
 	l.t.Helper()
 	token, err := l.token(at, id, serial, life)
 	return l.mesh.Program("ana on "+id, token), err
 }
 
-// token returns the token of such a session. Without an id, the session has no device.
-func (l *laptops) token(at *nodetest.Region, id, serial string, life time.Duration) (string, error) {
+// token returns the token of a session as mint creates it. If id is empty, the session has no device.
+func (l *deviceAuthorityFixture) token(at *nodetest.Region, id, serial string, life time.Duration) (string, error) {
 	l.t.Helper()
 	node, err := nodeidentity.Read(l.t.Context(), seal.Directory{Path: at.DataDir()})
 	l.must(err)
 	keys, err := session.OpenKeys(session.KeysConfig{Node: node.NodeID, Dir: l.t.TempDir(), Sealer: node.Sealer})
 	l.must(err)
 	l.must(keys.Add(node.SessionKey(), node.FirstKey))
+
 	v := l.view()
 	who := identity.Identity{Subject: "dev/ana", Email: "ana@example.com"}
 	if id != "" {
@@ -116,40 +120,41 @@ type connection struct {
 	ended <-chan struct{}
 }
 
-func (l *laptops) connect(at *nodetest.Region, id, serial string, life time.Duration) connection {
+func (l *deviceAuthorityFixture) connect(at *nodetest.Region, id, serial string, life time.Duration) connection {
 	l.t.Helper()
 	s, err := l.mint(at, id, serial, life)
 	l.must(err)
 	return connection{s, at, at.Stream(s)}
 }
 
-// wantEnded waits for the end of one session and its stream, and wants the others to go on.
-func (l *laptops) wantEnded(c connection, others ...connection) {
+// wantEnded waits until one session and its stream have ended, and checks that the others are still alive.
+func (l *deviceAuthorityFixture) wantEnded(c connection, others ...connection) {
 	l.t.Helper()
 	select {
 	case <-c.ended:
 	case <-time.After(nodetest.Patience):
-		l.t.Fatalf("the stream of %s goes on", c.User)
+		l.t.Fatalf("the stream of %s is still open, want it ended", c.User)
 	}
+
 	c.at.Serves(c.Session, http.StatusUnauthorized)
 	for _, other := range others {
 		other.at.Serves(other.Session, http.StatusOK)
 		select {
 		case <-other.ended:
-			l.t.Fatalf("the stream of %s has ended, too", other.User)
+			l.t.Fatalf("the stream of %s has ended, want it unaffected", other.User)
 		default:
 		}
 	}
 }
 
-func (l *laptops) wantNoNewSession(at *nodetest.Region, id, serial string) {
+func (l *deviceAuthorityFixture) wantNoNewSession(at *nodetest.Region, id, serial string) {
 	l.t.Helper()
 	if _, err := l.mint(at, id, serial, time.Hour); !errors.Is(err, session.ErrRevoked) {
-		l.t.Fatalf("a new session on %s: %v, want it refused as revoked", id, err)
+		l.t.Fatalf("new session on device %s: got error %v, want ErrRevoked", id, err)
 	}
 }
 
-func TestRevokeDevice(t *testing.T) {
+func TestRevokeDeviceEndsOnlyItsSessions(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -159,28 +164,28 @@ func TestRevokeDevice(t *testing.T) {
 	lost, other, none := l.connect(px, "C02XK1", "1a", time.Hour), l.connect(px, "C02XK2", "2b", time.Hour),
 		l.connect(px, "", "", 0)
 
-	l.says(2, "expected AUTHORITY/ID", "", "revoke", "device", "C02XK1")
-	l.says(1, `did you mean "laptops"`, "", "revoke", "device", "laptop/C02XK1")
-	l.says(0, "revoked device laptops/c02xk1", "", "revoke", "device", "laptops/C02XK1", "--wait")
+	l.expectOutput(2, "expected AUTHORITY/ID", "", "revoke", "device", "C02XK1")
+	l.expectOutput(1, `did you mean "laptops"`, "", "revoke", "device", "laptop/C02XK1")
+	l.expectOutput(0, "revoked device laptops/c02xk1", "", "revoke", "device", "laptops/C02XK1", "--wait")
 	px.Serves(lost.Session, http.StatusUnauthorized)
 	l.wantEnded(lost, other, none)
 
 	again := l.connect(px, "C02XK1", "1a", time.Hour)
-	l.says(0, `"resolved"`, "", "revoke", "device", "laptops/C02XK1", "--block", "--wait", "-o", "json")
+	l.expectOutput(0, `"resolved"`, "", "revoke", "device", "laptops/C02XK1", "--block", "--wait", "-o", "json")
 	l.wantEnded(again, other, none)
 	l.wantNoNewSession(px, "C02XK1", "3c")
 	l.eventually([]string{"device", "laptops/c02xk1", "blocked"}, "get", "revocations")
 	l.eventually([]string{"action=change.in_force", "of=revoke.device"}, "audit", "query", "--kind", "revocation")
 
-	l.says(0, "deleted the revocation of device", "", "delete", "revocation", "laptops/C02XK1", "--wait")
+	l.expectOutput(0, "deleted the revocation of device", "", "delete", "revocation", "laptops/C02XK1", "--wait")
 	l.wantEnded(again, l.connect(px, "C02XK1", "1a", time.Hour))
 
-	// The leader knows no sign-in of these sessions.
-	l.says(0, "warning: no current session uses this device", "", "revoke", "device", "laptops/x", "--block")
+	// The leader has no sign-in record for these sessions.
+	l.expectOutput(0, "warning: no current session uses this device", "", "revoke", "device", "laptops/x", "--block")
 	mesh.Block("laptops/x")
-	l.says(2, "specify user:laptops/x or device:laptops/x", "", "delete", "revocation", "laptops/x")
-	l.says(0, "deleted the revocation of device", "", "delete", "revocation", "device:laptops/x")
-	l.says(0, "deleted the revocation of user", "", "delete", "revocation", "user:laptops/x")
+	l.expectOutput(2, "specify user:laptops/x or device:laptops/x", "", "delete", "revocation", "laptops/x")
+	l.expectOutput(0, "deleted the revocation of device", "", "delete", "revocation", "device:laptops/x")
+	l.expectOutput(0, "deleted the revocation of user", "", "delete", "revocation", "user:laptops/x")
 }
 
 func TestRevokeDeviceByPrintedSerial(t *testing.T) {
@@ -192,31 +197,31 @@ func TestRevokeDeviceByPrintedSerial(t *testing.T) {
 	l := addLaptops(newCommandLine(t, mesh))
 
 	// A common name that looks like a number is taken literally.
-	l.says(0, "blocked device laptops/0a:1b", "", "revoke", "device", "laptops/0A:1B", "--block", "--wait")
+	l.expectOutput(0, "blocked device laptops/0a:1b", "", "revoke", "device", "laptops/0A:1B", "--block", "--wait")
 	l.wantNoNewSession(px, "0A:1B", "77")
 	px.Serves(l.connect(px, "a1b", "78", time.Hour).Session, http.StatusOK)
-	l.says(1, "no revocation", "", "delete", "revocation", "laptops/a1b")
+	l.expectOutput(1, "no revocation", "", "delete", "revocation", "laptops/a1b")
 
-	// Release 0.4 stored a serial number in the same way: as it was typed.
+	// Release 0.4 also stored a serial number exactly as it was typed.
 	mesh.Apply(fmt.Sprintf("{kind: DeviceAuthority, name: laptops, id: serial, ca: %q}", l.ca.PEM()))
 	l.wantNoNewSession(px, "a1b", "a1b")
 
 	for _, printed := range []string{"serial=0A1B", "\u200e0a 1b", "Serial Number:\n 0a:1b", "2587 (0xa1b)"} {
-		l.says(0, "blocked device laptops/a1b", "", "revoke", "device", "laptops/"+printed, "--block", "--wait")
+		l.expectOutput(0, "blocked device laptops/a1b", "", "revoke", "device", "laptops/"+printed, "--block", "--wait")
 		l.wantNoNewSession(px, "a1b", "a1b")
-		l.says(0, "deleted the revocation of device", "", "delete", "revocation", "laptops/0a-1b", "--wait")
+		l.expectOutput(0, "deleted the revocation of device", "", "delete", "revocation", "laptops/0a-1b", "--wait")
 		px.Serves(l.connect(px, "a1b", "a1b", time.Hour).Session, http.StatusOK)
 	}
-	l.says(0, "not a hexadecimal serial number", "", "revoke", "device", "laptops/C02XK1")
+	l.expectOutput(0, "not a hexadecimal serial number", "", "revoke", "device", "laptops/C02XK1")
 
 	lost, other := l.connect(px, "c2d", "c2d", time.Hour), l.connect(px, "c2e", "c2e", time.Hour)
 	mesh.Cut("eu-west")
-	l.says(4, "the signed revocation was sent", "", "revoke", "device", "laptops/0c:2d", "--block",
+	l.expectOutput(4, "the signed revocation was sent", "", "revoke", "device", "laptops/0c:2d", "--block",
 		"--address", px.API())
 	l.wantEnded(lost, other)
 }
 
-func TestRevokeDeviceWithoutALeader(t *testing.T) {
+func TestRevokeDeviceWithoutLeader(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -226,18 +231,18 @@ func TestRevokeDeviceWithoutALeader(t *testing.T) {
 	lost, other := l.connect(px, "C02XK1", "1a", time.Hour), l.connect(px, "C02XK2", "2b", time.Hour)
 
 	mesh.Cut("eu-west")
-	l.says(4, "device laptops/c02xk1: the signed revocation was sent", "", "revoke", "device", "laptops/C02XK1",
+	l.expectOutput(4, "device laptops/c02xk1: the signed revocation was sent", "", "revoke", "device", "laptops/C02XK1",
 		"--block", "--address", px.API())
 	l.wantEnded(lost, other)
 
 	mesh.Heal("eu-west")
-	mesh.Eventually("that the leader commits it", func() bool {
+	mesh.Eventually("the leader has committed the block", func() bool {
 		all := mesh.Revocations()
 		return len(all) == 1 && all[0].Revision != nil && all[0].Revocation.Block
 	})
 }
 
-func TestCertificateOfADeviceIsRevokedOrExpires(t *testing.T) {
+func TestSessionEndsWhenDeviceCertificateIsRevokedOrExpires(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -260,9 +265,9 @@ func deviceOutages() []outage {
 	return []outage{
 		{name: "the revocation list of devices is out of date", route: "billing",
 			causes: []string{"device_crl new device checks for laptops fail"},
-			setUp: func(s *scene) breakdown {
+			setUp: func(s *meshFixture) injectedFault {
 				l := addLaptops(s.commandLine)
-				return breakdown{
+				return injectedFault{
 					served: func() bool {
 						v := l.view()
 						return v.AdmitsDevice(l.device(v, "C1", "1a", time.Hour), s.mesh.Now()) == nil

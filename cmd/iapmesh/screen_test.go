@@ -32,19 +32,21 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// hostile clears the screen in three ways, takes our colours, forges a line, and turns the direction of text.
+// hostile is text that attacks a terminal: it clears the screen in two ways, changes the color, forges a
+// line, and reverses the text direction.
 const hostile = "x\x1b[2J\u009b2J\x1b[32m\r\nerror: forged\u202e"
 
-// Every command that asks the mesh is run as its example says, against a mesh whose answers hold hostile text
-// wherever they can hold text.
-func TestNoAnswerSteersTheTerminal(t *testing.T) {
+// Every command that calls the mesh is run as in its example, against a fake mesh that puts hostile text in
+// every text field of its responses.
+func TestServerResponsesCannotInjectTerminalEscapes(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 
-	profileFile := hostileMesh(t, answerHostile)
-	refusing := hostileMesh(t, func(any, grpc.ServerStream) error { return status.Error(codes.InvalidArgument, hostile) })
-	asksNobody := regexp.MustCompile(`^iapmesh (check|connect|dev|init|leave|login|manual|recover|run|rotate seal|migrate)\b|` +
+	profileFile := startFakeMesh(t, answerHostile)
+	refusing := startFakeMesh(t, func(any, grpc.ServerStream) error { return status.Error(codes.InvalidArgument, hostile) })
+	skippedCommands := regexp.MustCompile(`^iapmesh (check|connect|dev|init|leave|login|manual|recover|run|rotate seal|migrate)\b|` +
 		`-out |-f |--file |(generate|issue) key|renew admin|restore snapshot`)
+
 	var lines []string
 	for _, o := range admincmd.ObjectTypes() {
 		lines = append(lines, "iapmesh get "+o.Names[0], "iapmesh describe "+o.Names[0])
@@ -52,20 +54,22 @@ func TestNoAnswerSteersTheTerminal(t *testing.T) {
 			lines = append(lines, "iapmesh describe "+o.Names[0]+" x")
 		}
 	}
+
 	var visit func(*cobra.Command)
 	visit = func(cmd *cobra.Command) {
 		for _, sub := range cmd.Commands() {
 			visit(sub)
 		}
 		line, _, _ := strings.Cut(strings.TrimSpace(cmd.Example), "\n")
-		if !cli.IsGroup(cmd) && !cmd.Parent().Hidden && !asksNobody.MatchString(line) {
+		if !cli.IsGroup(cmd) && !cmd.Parent().Hidden && !skippedCommands.MatchString(line) {
 			lines = append(lines, line)
 		}
 	}
 	visit(newRootCommand(cli.New(nil, nil, nil)))
 	if len(lines) < 50 {
-		t.Errorf("only %d commands", len(lines))
+		t.Errorf("found %d commands to run, want at least 50", len(lines))
 	}
+
 	for _, line := range lines {
 		line = regexp.MustCompile(` --(wait|watch|follow)\b| --profile \w+`).ReplaceAllString(line, "")
 		line = regexp.MustCompile(`".*"`).ReplaceAllString(line, "test")
@@ -76,19 +80,20 @@ func TestNoAnswerSteersTheTerminal(t *testing.T) {
 				if format == "refused" {
 					args = append(strings.Fields(line)[1:], "--profile", refusing, "--timeout", "3s")
 				}
+
 				var out, errs bytes.Buffer
 				exit := run(t.Context(), args, strings.NewReader(""), &out, &errs)
 				for _, printed := range []string{out.String(), errs.String()} {
 					if strings.ContainsAny(printed, "\x1b\u009b\r\u202e") {
-						t.Errorf("status %d: %q", exit, printed)
+						t.Errorf("output contains a terminal control character, want it escaped (exit status %d): %q", exit, printed)
 					}
 					if format != "json" && format != "yaml" && strings.Contains(printed, "\nerror: forged") {
-						t.Errorf("status %d, a forged line: %s", exit, printed)
+						t.Errorf("output contains the forged line, want its newline escaped (exit status %d): %s", exit, printed)
 					}
 				}
 				if decoder := json.NewDecoder(&out); format == "json" && out.Len() > 0 {
 					if err := decoder.Decode(new(any)); err != nil {
-						t.Errorf("no valid JSON: %v", err)
+						t.Errorf("the output of -o json is not valid JSON: %v", err)
 					}
 				}
 			})
@@ -96,8 +101,9 @@ func TestNoAnswerSteersTheTerminal(t *testing.T) {
 	}
 }
 
-// hostileMesh serves a mesh with one control node, and returns the profile of its administrator.
-func hostileMesh(t *testing.T, answer grpc.StreamHandler) string {
+// startFakeMesh starts a fake control node that handles every RPC with answer, and returns the path of an
+// administrator's profile for it.
+func startFakeMesh(t *testing.T, answer grpc.StreamHandler) string {
 	t.Helper()
 	const domain = "mesh.test"
 	must := func(err error) {
@@ -106,6 +112,7 @@ func hostileMesh(t *testing.T, answer grpc.StreamHandler) string {
 			t.Fatal(err)
 		}
 	}
+
 	authority, authorityKey, err := keyring.NewAuthority(nil, time.Now(), domain)
 	must(err)
 	request := func() (*x509.CertificateRequest, ed25519.PrivateKey) {
@@ -117,12 +124,14 @@ func hostileMesh(t *testing.T, answer grpc.StreamHandler) string {
 		must(err)
 		return csr, key
 	}
+
 	csr, key := request()
 	cert, err := keyring.IssueNode(authority, authorityKey, csr, keyring.NodeTemplate{
 		TrustDomain: domain, Region: "eu-west", NodeID: keyring.NodeID(key.Public().(ed25519.PublicKey)),
 		Control: true, Now: time.Now(),
 	})
 	must(err)
+
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	must(err)
 	server := grpc.NewServer(grpc.UnknownServiceHandler(answer),
@@ -140,6 +149,7 @@ func hostileMesh(t *testing.T, answer grpc.StreamHandler) string {
 	must(err)
 	der, err := x509.MarshalPKCS8PrivateKey(key)
 	must(err)
+
 	p := profile.Profile{
 		TrustDomain: domain, Name: "ana", ControlNodes: []string{listener.Addr().String()},
 		Roots:       profile.CertificatePEM(authority.Certificate.Raw),
@@ -158,10 +168,12 @@ func answerHostile(_ any, stream grpc.ServerStream) error {
 	if err != nil {
 		return err
 	}
+
 	method := found.(protoreflect.MethodDescriptor)
 	if err := stream.RecvMsg(dynamicpb.NewMessage(method.Input())); err != nil {
 		return err
 	}
+
 	answer := dynamicpb.NewMessage(method.Output())
 	fillHostile(answer, 6)
 	return stream.SendMsg(answer)
@@ -185,6 +197,7 @@ func fillHostile(m protoreflect.Message, depth int) {
 		}
 		return f.Default()
 	}
+
 	fields := m.Descriptor().Fields()
 	for i := range fields.Len() {
 		switch f := fields.Get(i); {

@@ -10,14 +10,14 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// TestFeatureGate in e2e runs the other commands against a real newer mesh.
+// TestFeatureGate in e2e covers the other commands, against a real mesh of a newer release.
 func TestApplyReplacesUnreadableResourceOnlyToRepairMesh(t *testing.T) {
 	t.Parallel()
 	stored := &iapmeshv1.GetResourcesResponse{Resources: []*iapmeshv1.Resource{
 		{Kind: "Zone", Name: "new", Spec: []byte(`{"kind":"Zone","name":"new","planet":"mars"}`)}}}
 
 	for leaderReadsIt, status := range map[bool]int{true: 1, false: 0} {
-		profile := hostileMesh(t, func(_ any, s grpc.ServerStream) error {
+		profile := startFakeMesh(t, func(_ any, s grpc.ServerStream) error {
 			if method, _ := grpc.Method(s.Context()); method == iapmeshv1.ConfigService_GetResources_FullMethodName {
 				return s.SendMsg(stored)
 			}
@@ -27,7 +27,7 @@ func TestApplyReplacesUnreadableResourceOnlyToRepairMesh(t *testing.T) {
 			case err != nil:
 				return err
 			case leaderReadsIt && !req.DryRun:
-				t.Error("the resource was overwritten")
+				t.Error("the CLI overwrote a resource that only the leader can read, want at most a dry run")
 			case !leaderReadsIt && len(req.Resources) == 0:
 				return fault.ToStatus(fault.New(fault.Invalid, "this leader cannot read a stored resource"))
 			}
@@ -35,7 +35,7 @@ func TestApplyReplacesUnreadableResourceOnlyToRepairMesh(t *testing.T) {
 		})
 
 		line := &commandLine{t: t, profile: profile}
-		line.says(status, `unknown field "planet"`, "kind: Zone\nname: new\n", "apply", "-f", "-")
+		line.expectOutput(status, `unknown field "planet"`, "kind: Zone\nname: new\n", "apply", "-f", "-")
 	}
 }
 
@@ -46,7 +46,7 @@ func TestPruneAppliedKeepsUnreadableResource(t *testing.T) {
 			{Kind: "Zone", Name: "new", Spec: []byte(`{"kind":"Zone","name":"new","planet":"mars"}`)}},
 		Writers: &iapmeshv1.ResourceWriters{AppliedByCaller: []string{"Zone/new"}},
 	}
-	profile := hostileMesh(t, func(_ any, s grpc.ServerStream) error {
+	profile := startFakeMesh(t, func(_ any, s grpc.ServerStream) error {
 		if method, _ := grpc.Method(s.Context()); method == iapmeshv1.ConfigService_GetResources_FullMethodName {
 			return s.SendMsg(stored)
 		}
@@ -56,20 +56,20 @@ func TestPruneAppliedKeepsUnreadableResource(t *testing.T) {
 			return err
 		}
 		if len(req.Delete) > 0 {
-			t.Errorf("the request deletes %q", req.Delete)
+			t.Errorf("the request deletes %q, want no deletions", req.Delete)
 		}
 		return s.SendMsg(&iapmeshv1.ApplyResponse{Rollout: &iapmeshv1.Rollout{AllNodes: true}})
 	})
 
 	line := &commandLine{t: t, profile: profile}
-	line.says(0, "Zone/new is not pruned", "{kind: Zone, name: other}",
+	line.expectOutput(0, "Zone/new is not pruned", "{kind: Zone, name: other}",
 		"apply", "-f", "-", "--prune-applied", "--yes")
 }
 
 func TestApplyDoesNotPinUnreadableVersion(t *testing.T) {
 	t.Parallel()
 	var wasRead atomic.Bool
-	profile := hostileMesh(t, func(_ any, s grpc.ServerStream) error {
+	profile := startFakeMesh(t, func(_ any, s grpc.ServerStream) error {
 		if method, _ := grpc.Method(s.Context()); method != iapmeshv1.ConfigService_GetResources_FullMethodName {
 			return s.SendMsg(&iapmeshv1.ApplyResponse{Rollout: &iapmeshv1.Rollout{AllNodes: true}})
 		}
@@ -84,5 +84,5 @@ func TestApplyDoesNotPinUnreadableVersion(t *testing.T) {
 	})
 
 	line := &commandLine{t: t, profile: profile}
-	line.says(1, `unknown field "planet"`, "{kind: Zone, name: new}", "apply", "-f", "-", "--refuse-reverts")
+	line.expectOutput(1, `unknown field "planet"`, "{kind: Zone, name: new}", "apply", "-f", "-", "--refuse-reverts")
 }

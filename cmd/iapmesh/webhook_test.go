@@ -15,12 +15,13 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestAWebhookWarnsUntilItWorks(t *testing.T) {
+func TestFailingWebhookWarnsUntilItWorks(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
 	mesh := nodetest.Start(t, "eu-west")
-	s := &scene{newCommandLine(t, mesh), mesh.In("eu-west")}
+	s := &meshFixture{newCommandLine(t, mesh), mesh.In("eu-west")}
+
 	var archived atomic.Bool
 	chat := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		if archived.Load() {
@@ -30,12 +31,15 @@ func TestAWebhookWarnsUntilItWorks(t *testing.T) {
 		w.WriteHeader(http.StatusAccepted)
 	}))
 	t.Cleanup(chat.Close)
+
 	says := func(wantExit int, text string, args ...string) {
 		t.Helper()
 		if out, exit := s.run(args...); exit != wantExit || !strings.Contains(out, text) || strings.Contains(out, "T0PSECRET") {
-			t.Fatalf("%q: exit %d, want %d and %q:\n%s", args, exit, wantExit, text, out)
+			t.Fatalf("iapmesh %q: exit status = %d, want %d and %q without the secret URL:\n%s",
+				args, exit, wantExit, text, out)
 		}
 	}
+
 	setURL := func(address string) {
 		t.Helper()
 		file := filepath.Join(t.TempDir(), "url")
@@ -50,7 +54,7 @@ func TestAWebhookWarnsUntilItWorks(t *testing.T) {
  webhook: {secret: chat}}`)
 	s.doctorSays(1, "the secret chat is not a URL that begins with https://")
 	setURL(chat.URL + "/T0PSECRET")
-	s.awaitStatus("no warning with a URL", 0, isGreen)
+	s.awaitStatus("no warning with a URL", 0, hasNoWarnings)
 
 	archived.Store(true)
 	says(1, "channel_is_archived", "webhook", "test", "fire", "-o", "json")
@@ -64,5 +68,5 @@ func TestAWebhookWarnsUntilItWorks(t *testing.T) {
 
 	archived.Store(false)
 	says(0, "Teams accepts a message before its workflow runs", "webhook", "test", "fire")
-	s.awaitStatus("no warning after the test", 0, isGreen)
+	s.awaitStatus("no warning after the test", 0, hasNoWarnings)
 }

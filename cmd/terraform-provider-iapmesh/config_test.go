@@ -54,7 +54,7 @@ func hclOf(t *testing.T, text string) tftypes.Value {
 	return convert(v)
 }
 
-func TestConfigInput(t *testing.T) {
+func TestReadInputValidatesDocumentsAndFiles(t *testing.T) {
 	t.Parallel()
 	const zone = `{"kind": "Zone", "name": "a"}`
 	many := make([]string, resource.MaxResources)
@@ -101,7 +101,7 @@ func TestConfigInput(t *testing.T) {
 				got = diags[0].Summary() + ": " + diags[0].Detail()
 			}
 			if !strings.Contains(got, tc.want) || strings.Contains(got, "s3cret") {
-				t.Errorf("got %.500q, want %q and no secret", got, tc.want)
+				t.Errorf("readInput result = %.500q, want it to contain %q and no secret", got, tc.want)
 			}
 		})
 	}
@@ -117,7 +117,7 @@ func storedDocument(t *testing.T, text, source string) resource.Document {
 	return docs[0]
 }
 
-func TestConfigRefreshKeepsSpelling(t *testing.T) {
+func TestConfigRefreshKeepsUserFormatting(t *testing.T) {
 	t.Parallel()
 	const (
 		written = `{"kind": "Route", "name": "a", "hosts": ["a.example.com"], "answer": {"status": "200"},
@@ -137,13 +137,13 @@ func TestConfigRefreshKeepsSpelling(t *testing.T) {
 			got, same, err := newKindSchemas().refresh(storedDocument(t, fmt.Sprintf(inMesh, tc.title), ""),
 				hclOf(t, fmt.Sprintf(written, "Caf\u00e9")))
 			if want := hclOf(t, fmt.Sprintf(written, tc.want)); err != nil || same != tc.same || !got.Equal(want) {
-				t.Errorf("got %v, %t, %v; want %v, %t", got, same, err, want, tc.same)
+				t.Errorf("refresh = %v, same = %t, error %v; want %v, same = %t", got, same, err, want, tc.same)
 			}
 		})
 	}
 }
 
-func TestConfigDeletesOnlyItsOwn(t *testing.T) {
+func TestConfigDeletesOnlyResourcesItOwns(t *testing.T) {
 	t.Parallel()
 	const own = "main/AAAAAAAAAAA"
 	for name, tc := range map[string]struct {
@@ -174,7 +174,8 @@ func TestConfigDeletesOnlyItsOwn(t *testing.T) {
 			}
 			_, released := req.released[doc.Ref()]
 			if got := slices.Contains(req.Delete, "Zone/a"); got != tc.deletes || released == tc.deletes {
-				t.Errorf("deletes: %t, warns: %t; want to delete: %t", got, released, tc.deletes)
+				t.Errorf("deletes = %t, releases with a warning = %t; want deletes = %t, and a release otherwise",
+					got, released, tc.deletes)
 			}
 		})
 	}
@@ -190,11 +191,11 @@ func TestConfigWarnsOfValuesWithoutEffect(t *testing.T) {
 	var diags diag.Diagnostics
 	readInput(newKindSchemas(), config, &diags).checkDocuments(&diags)
 	if len(diags) != 1 || diags.HasError() || strings.Count(diags[0].Detail(), "Route/") != 2 {
-		t.Errorf("got %v, want one warning about both routes", diags)
+		t.Errorf("diagnostics = %v, want one warning about both routes", diags)
 	}
 }
 
-func TestConfigReportsAnInterruption(t *testing.T) {
+func TestConfigCommitReportsInterruption(t *testing.T) {
 	t.Parallel()
 	m := &mesh{unknown: true}
 	m.plan.mesh = m
@@ -206,6 +207,6 @@ func TestConfigReportsAnInterruption(t *testing.T) {
 	r.commit(ctx, configChange{name: "main", input: new(configInput)}, &diags)
 
 	if errs := diags.Errors(); len(errs) != 1 || !strings.Contains(errs[0].Detail(), "was interrupted") {
-		t.Errorf("diagnostics: %v", diags)
+		t.Errorf("diagnostics = %v, want one error that says \"was interrupted\"", diags)
 	}
 }

@@ -12,33 +12,36 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// Terraform would drop the misspelt keys of such an argument.
-func TestNoArgumentHasATypeWithKeys(t *testing.T) {
+// Terraform silently drops misspelled keys from an argument that has an object type.
+func TestNoArgumentHasObjectType(t *testing.T) {
 	t.Parallel()
 	all, err := providerserver.NewProtocol6(iapmesh{})().GetProviderSchema(t.Context(),
 		&tfprotov6.GetProviderSchemaRequest{})
 	if err != nil || len(all.Diagnostics) > 0 {
-		t.Fatal(err, all.Diagnostics)
+		t.Fatalf("GetProviderSchema: error %v, diagnostics %v; want neither", err, all.Diagnostics)
 	}
+
 	for _, schemas := range []map[string]*tfprotov6.Schema{
 		{"provider": all.Provider}, all.ResourceSchemas, all.DataSourceSchemas, all.EphemeralResourceSchemas,
 	} {
 		for name, s := range schemas {
 			for _, a := range s.Block.Attributes {
 				if (a.Required || a.Optional) && strings.Contains(a.ValueType().String(), "tftypes.Object") {
-					t.Errorf("%s: %s", name, a.Name)
+					t.Errorf("%s: argument %s has an object type, so Terraform would drop misspelled keys", name, a.Name)
 				}
 			}
 		}
 	}
 }
 
-// withTypo returns a value for each object in t, with the key "typo" in that object.
+// withTypo returns one value for each object type nested in t, keyed by path. Each value has the unknown
+// key "typo" in that object.
 func withTypo(t tftypes.Type, at string) map[string]tftypes.Value {
 	object := func(key string, v tftypes.Value) tftypes.Value {
 		return tftypes.NewValue(tftypes.Object{AttributeTypes: map[string]tftypes.Type{key: v.Type()}},
 			map[string]tftypes.Value{key: v})
 	}
+
 	out := map[string]tftypes.Value{}
 	switch t := t.(type) {
 	case tftypes.List:
@@ -68,18 +71,20 @@ func TestEveryObjectRefusesAnUnknownKey(t *testing.T) {
 					c.value(v, typeOf(a), keysOf(a), name)
 					if !slices.ContainsFunc(c.problems,
 						func(p error) bool { return strings.HasPrefix(p.Error(), path+`: unknown key "typo"`) }) {
-						t.Errorf("%s: %s, known %v: got %q", kind, path, v.IsKnown(), c.problems)
+						t.Errorf("%s: typo in %s (value known = %v): problems = %q, want an unknown key error",
+							kind, path, v.IsKnown(), c.problems)
 					}
 				}
 			}
 		}
 	}
+
 	if objects == 0 {
-		t.Error("found no object")
+		t.Error("the schemas contain no object attributes, want at least one to check")
 	}
 }
 
-func TestValuesAreConvertedAsByTerraform(t *testing.T) {
+func TestConverterCoercesValuesLikeTerraform(t *testing.T) {
 	t.Parallel()
 	text, number, yes := tftypes.String, tftypes.Number, tftypes.NewValue(tftypes.Bool, true)
 	for _, tc := range []struct{ from, want tftypes.Value }{
@@ -87,7 +92,7 @@ func TestValuesAreConvertedAsByTerraform(t *testing.T) {
 		{tftypes.NewValue(number, 123456789012), tftypes.NewValue(text, "123456789012")},
 		{tftypes.NewValue(text, "true"), yes},
 		{yes, tftypes.NewValue(text, "true")},
-		// Null: refused.
+		// A null result means that the conversion must be refused.
 		{tftypes.NewValue(text, "yes"), tftypes.NewValue(tftypes.Bool, nil)},
 		{tftypes.NewValue(number, 1), tftypes.NewValue(tftypes.Bool, nil)},
 		{tftypes.NewValue(text, "two"), tftypes.NewValue(number, nil)},
@@ -97,7 +102,8 @@ func TestValuesAreConvertedAsByTerraform(t *testing.T) {
 		var c converter
 		got := c.value(tc.from, tc.want.Type(), nil, "x")
 		if !got.Equal(tc.want) || len(c.problems) > 0 != tc.want.IsNull() {
-			t.Errorf("%v: got %v and %q, want %v", tc.from, got, c.problems, tc.want)
+			t.Errorf("convert %v = %v with problems %q, want %v (with problems only if null)",
+				tc.from, got, c.problems, tc.want)
 		}
 	}
 }

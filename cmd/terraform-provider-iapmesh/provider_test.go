@@ -19,18 +19,21 @@ import (
 	"github.com/iapmesh/iapmesh/internal/profile"
 )
 
-// configure starts the provider with a profile in the environment whose certificate expires at that time.
+// configure starts the provider with a profile from the environment. The profile's certificate expires at
+// the given time.
 func configure(t *testing.T, expires time.Time) diag.Diagnostics {
 	t.Helper()
 	public, key, err := ed25519.GenerateKey(rand.Reader)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	template := &x509.Certificate{SerialNumber: big.NewInt(1), NotBefore: expires.Add(-time.Hour), NotAfter: expires}
 	cert, err := x509.CreateCertificate(rand.Reader, template, template, public, key)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	pkcs8, err := x509.MarshalPKCS8PrivateKey(key)
 	if err != nil {
 		t.Fatal(err)
@@ -41,6 +44,7 @@ func configure(t *testing.T, expires time.Time) diag.Diagnostics {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	t.Setenv(profileJSON, string(text))
 	return configureWith(t, tftypes.NewValue(tftypes.String, nil))
 }
@@ -58,7 +62,7 @@ func configureWith(t *testing.T, ref tftypes.Value) diag.Diagnostics {
 	return resp.Diagnostics
 }
 
-func TestAProfileThatExpires(t *testing.T) {
+func TestConfigureReportsExpiringOrExpiredProfile(t *testing.T) {
 	for name, tc := range map[string]struct {
 		in       time.Duration
 		severity diag.Severity
@@ -72,12 +76,12 @@ func TestAProfileThatExpires(t *testing.T) {
 			got := configure(t, time.Now().Add(tc.in))
 			if tc.text == "" {
 				if len(got) > 0 {
-					t.Errorf("got %v, want nothing", got)
+					t.Errorf("diagnostics = %v, want none", got)
 				}
 				return
 			}
 			if len(got) != 1 || got[0].Severity() != tc.severity || !strings.Contains(got[0].Detail(), tc.text) {
-				t.Errorf("got %v, want %v with %q", got, tc.severity, tc.text)
+				t.Errorf("diagnostics = %v, want one of severity %v that contains %q", got, tc.severity, tc.text)
 			}
 		})
 	}

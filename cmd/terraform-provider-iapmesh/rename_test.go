@@ -11,9 +11,9 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// referring has every kind of reference. <Kind> stands for the name of a resource of that kind. All are named
-// "old" at first, which also occurs in places that are no references.
-const referring = `
+// referenceTemplate contains every kind of reference. <Kind> stands for the name of a resource of that
+// kind. All resources start out named "old", and "old" also appears in places that are not references.
+const referenceTemplate = `
 kind: Route
 name: app
 title: old
@@ -70,9 +70,10 @@ func parse(text string) []resource.Document {
 	return docs
 }
 
-// referringWith returns the documents in which only the resource of one kind is named "new".
-func referringWith(renamed string) []resource.Document {
-	text := strings.ReplaceAll(referring, "<"+renamed+">", "new")
+// documentsWithRenamedKind returns the template's documents with the resource of the given kind named "new"
+// and all others named "old".
+func documentsWithRenamedKind(renamed string) []resource.Document {
+	text := strings.ReplaceAll(referenceTemplate, "<"+renamed+">", "new")
 	for _, kind := range resource.Kinds() {
 		text = strings.ReplaceAll(text, "<"+kind+">", "old")
 	}
@@ -83,24 +84,25 @@ func TestReferencesFollowARename(t *testing.T) {
 	t.Parallel()
 	for _, kind := range resource.Kinds() {
 		unreferenced := slices.Contains([]string{"Policy", "Settings"}, kind)
-		if strings.Contains(referring, "<"+kind+">") == unreferenced {
+		if strings.Contains(referenceTemplate, "<"+kind+">") == unreferenced {
 			t.Errorf("%s: add the references to this kind to the test, and to renamer", kind)
 		}
 
-		target, want := resource.Ref{Kind: kind, Name: "old"}, referringWith(kind)
-		for i, doc := range referringWith("") {
+		target, want := resource.Ref{Kind: kind, Name: "old"}, documentsWithRenamedKind(kind)
+		for i, doc := range documentsWithRenamedKind("") {
 			got := must.Get(withRenamed(doc, target, "new"))
 			if diff := cmp.Diff(string(want[i].JSON), string(got.JSON)); diff != "" {
 				t.Errorf("rename %s, in %s (-want +got):\n%s", target, doc.Ref(), diff)
 			}
 			if refers := refersTo(doc, target); refers != (want[i].Hash != doc.Hash) {
-				t.Errorf("refersTo(%s, %s) = %t", doc.Ref(), target, refers)
+				t.Errorf("refersTo(%s, %s) = %t, want true if and only if the rename changes the document",
+					doc.Ref(), target, refers)
 			}
 		}
 	}
 }
 
-func TestReferencesFollowOnlyIfRulesKeepTheirMeaning(t *testing.T) {
+func TestRenameUpdatesReferencesOnlyIfRulesKeepMeaning(t *testing.T) {
 	t.Parallel()
 	const child = "{kind: Zone, name: child, parents: [old]}"
 	for name, tc := range map[string]struct {
@@ -124,7 +126,8 @@ func TestReferencesFollowOnlyIfRulesKeepTheirMeaning(t *testing.T) {
 			after: parse("{kind: Zone, name: new" + tc.after + "}")[0]}
 		followers, obstacle := rename.followers(now)
 		if (len(followers) == 1) != (tc.obstacle == "") || !strings.Contains(obstacle, tc.obstacle) {
-			t.Errorf("%s: %d followers, obstacle %q, want %q", name, len(followers), obstacle, tc.obstacle)
+			t.Errorf("%s: %d documents follow the rename, obstacle = %q; want obstacle %q, and one document only if there is no obstacle",
+				name, len(followers), obstacle, tc.obstacle)
 		}
 	}
 }

@@ -8,7 +8,7 @@ import (
 	"github.com/hashicorp/terraform-plugin-go/tfprotov6"
 )
 
-func TestShownWarnings(t *testing.T) {
+func TestShownWarningsAreNotRepeatedWithinCommand(t *testing.T) {
 	t.Parallel()
 	const warning, failure = tfprotov6.DiagnosticSeverityWarning, tfprotov6.DiagnosticSeverityError
 	for _, tc := range []struct {
@@ -31,22 +31,22 @@ func TestShownWarnings(t *testing.T) {
 
 			planner := &shownWarnings{file: file, command: "apply"}
 			if len(planner.filter("prod", []*tfprotov6.Diagnostic{{Severity: warning, Detail: "a\n\nb"}})) != 1 {
-				t.Fatal("the first process dropped its warning")
+				t.Fatal("filter dropped a warning that has not been shown yet, want it kept")
 			}
 
 			applier := &shownWarnings{file: file, command: tc.command}
 			got := applier.filter(tc.scope, []*tfprotov6.Diagnostic{{Severity: tc.severity, Detail: tc.detail}})
 			if kept := len(got) == 1; kept != tc.wantKept {
-				t.Errorf("kept = %t, want %t", kept, tc.wantKept)
+				t.Errorf("diagnostic kept = %t, want %t", kept, tc.wantKept)
 			}
 		})
 	}
 }
 
-func TestProcessStart(t *testing.T) {
+func TestProcessStartIsStableAndDiffersBetweenProcesses(t *testing.T) {
 	t.Parallel()
 	own, first := processStart(os.Getpid()), processStart(1)
 	if own == "" || own == first || own != processStart(os.Getpid()) {
-		t.Errorf("processStart = %q, want a stable value other than the first process's %q", own, first)
+		t.Errorf("processStart = %q, want a stable, non-empty value that differs from PID 1's %q", own, first)
 	}
 }

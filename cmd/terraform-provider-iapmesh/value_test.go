@@ -12,12 +12,12 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-func TestSchemas(t *testing.T) {
+func TestSchemasAreValidAndDocumented(t *testing.T) {
 	t.Parallel()
 	for _, kind := range resource.Kinds() {
 		s := schemaOf(kind)
 		if diags := withDynamic(s).ValidateImplementation(context.Background()); diags.HasError() {
-			t.Errorf("%s: %v", kind, diags)
+			t.Errorf("%s: schema is invalid: %v", kind, diags)
 		}
 		for name, a := range s.Attributes {
 			if _, group := a.(schema.SingleNestedAttribute); a.GetMarkdownDescription() == "" && !group {
@@ -25,19 +25,21 @@ func TestSchemas(t *testing.T) {
 			}
 		}
 	}
+
 	route := schemaOf("Route")
 	for name, required := range map[string]bool{"hosts": true, "name": true, "upstreams": false, "allow": false} {
 		if route.Attributes[name].IsRequired() != required {
-			t.Errorf("Route: %s: required is %v", name, !required)
+			t.Errorf("Route.%s: required = %v, want %v", name, !required, required)
 		}
 	}
+
 	allow, ok := route.Attributes["allow"].(schema.ListNestedAttribute)
 	if !ok || !strings.Contains(allow.NestedObject.Attributes["groups"].GetMarkdownDescription(), "<provider>/<group>") {
-		t.Errorf("Route: allow is %v", allow)
+		t.Errorf("Route.allow = %v, want a nested list whose groups description mentions <provider>/<group>", allow)
 	}
 }
 
-// value is what Terraform has for the attributes in a JSON text.
+// value returns the Terraform value of a resource whose attributes are given as JSON.
 func value(t *testing.T, kind, text string) tftypes.Value {
 	t.Helper()
 	fields, err := decode([]byte(text))
@@ -51,8 +53,8 @@ func value(t *testing.T, kind, text string) tftypes.Value {
 	return v
 }
 
-// A resource is written as JSON and read as YAML: no text may change on the way.
-func TestTextStaysAsItIs(t *testing.T) {
+// A resource is written as JSON and parsed as YAML. The round trip must not change any string.
+func TestStringsSurviveJSONToYAMLRoundTrip(t *testing.T) {
 	t.Parallel()
 	for _, want := range []string{
 		"permit (principal, action, resource);\n// a: b # c\n", "a\tb\r\nc \\ \"d\" 'e' `f`", "{{ x }} [1] & *a !b %c @d",
@@ -62,13 +64,14 @@ func TestTextStaysAsItIs(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		doc, err := documentOf("Policy", value(t, "Policy", string(text)))
 		if err != nil {
-			t.Errorf("%q: %v", want, err)
+			t.Errorf("documentOf with Cedar text %q: %v", want, err)
 			continue
 		}
 		if p, ok := doc.Spec.(*resource.Policy); !ok || p.Cedar != want {
-			t.Errorf("%q became %q", want, p.Cedar)
+			t.Errorf("Cedar text %q became %q, want it unchanged", want, p.Cedar)
 		}
 	}
 }
@@ -76,11 +79,11 @@ func TestTextStaysAsItIs(t *testing.T) {
 const route = `{"name": "r", "hosts": ["a.test"], "upstreams": [{"url": "http://a", "weight": 2}], "timeout": "1h0m0s",
 	"assertion": {"headers": ["X"]}, "allow": [{"anyone": true, "mfa": "1h0m0s"}], "tags": {"a": "b"}}`
 
-func TestAPlanShowsOnlyWhatChanges(t *testing.T) {
+func TestPlanIgnoresEquivalentSpellings(t *testing.T) {
 	t.Parallel()
 	written := strings.ReplaceAll(route, "1h0m0s", "60m")
 	for name, tc := range map[string]struct {
-		plan, state, want string // the configuration is the plan
+		plan, state, want string // plan also serves as the configuration
 	}{
 		"another spelling":  {written, route, route},
 		"another value":     {strings.Replace(written, "60m", "61m", 1), route, strings.Replace(route, "1h0m0s", "61m", 1)},
@@ -92,24 +95,27 @@ func TestAPlanShowsOnlyWhatChanges(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			if tc.want == "" { // but for the spelling, the plan; and what the state says for nothing
+			// By default, expect the plan with the state's spelling of durations. An imported state keeps its
+			// explicit empty values.
+			if tc.want == "" {
 				tc.want = strings.ReplaceAll(tc.plan, "60m", "1h0m0s")
 				if name == "imported" {
 					tc.want = tc.state
 				}
 			}
+
 			c, plan, state := newConfigured("Route"), value(t, "Route", tc.plan), value(t, "Route", tc.state)
 			plan, state = c.stateOf(plan, tftypes.Value{}), c.stateOf(state, state)
 			got, _ := c.settle(plan, plan, state)
 			got, _ = c.typed(got)
 			if want := value(t, "Route", tc.want); !got.Equal(want) {
-				t.Errorf("got %v, want %v", got, want)
+				t.Errorf("planned value = %v, want %v", got, want)
 			}
 		})
 	}
 }
 
-func TestWhatIsReadIsSpelledLikeTheState(t *testing.T) {
+func TestReadKeepsSpellingOfPriorState(t *testing.T) {
 	t.Parallel()
 	state := strings.Replace(strings.ReplaceAll(route, "1h0m0s", "60m"), "{", `{"api": false, "deny": [], `, 1)
 	for name, tc := range map[string]struct{ read, want string }{
@@ -130,52 +136,56 @@ func TestWhatIsReadIsSpelledLikeTheState(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			got, err := now.like(old)
 			if err != nil {
 				t.Fatal(err)
 			}
 			if want := value(t, "Route", tc.want); !got.Equal(want) {
-				t.Errorf("got %v, want %v", got, want)
+				t.Errorf("refreshed value = %v, want %v", got, want)
 			}
 		})
 	}
 }
 
-func TestAFieldOfANewerMeshIsNamed(t *testing.T) {
+func TestValueOfNamesUnknownFieldFromNewerMesh(t *testing.T) {
 	t.Parallel()
 	_, err := valueOf(schemaOf("Zone").Type().TerraformType(t.Context()), map[string]any{"kind": "Zone", "shape": "x"})
 	if err == nil || !strings.Contains(err.Error(), `"shape"`) {
-		t.Errorf("got %v", err)
+		t.Errorf("valueOf with an unknown field: got error %v, want one that names \"shape\"", err)
 	}
 }
 
-func TestToolsNeedMCP(t *testing.T) {
+func TestToolsAttributeRequiresMCP(t *testing.T) {
 	t.Parallel()
 	tools := strings.Replace(route, `"anyone": true`, `"anyone": true, "tools": ["get_*"]`, 1)
 	if _, err := documentOf("Route", value(t, "Route", tools)); err == nil || !strings.Contains(err.Error(), "mcp") {
-		t.Errorf("without mcp: %v", err)
+		t.Errorf("tools without mcp: got error %v, want one that mentions mcp", err)
 	}
+
 	doc, err := documentOf("Route", value(t, "Route", strings.Replace(tools, "{", `{"mcp": {}, `, 1)))
 	if err != nil || !strings.Contains(string(doc.JSON), `"tools":["get_*"]`) {
-		t.Errorf("%s, %v", doc.JSON, err)
+		t.Errorf("tools with mcp: document = %s, error %v; want the tools in the document", doc.JSON, err)
 	}
 }
 
-func TestRateIsText(t *testing.T) {
+func TestRateAttributeIsStringWithUnit(t *testing.T) {
 	t.Parallel()
 	with := func(rate string) tftypes.Value {
 		return value(t, "Route", strings.Replace(route, "{", `{"rate": "`+rate+`", `, 1))
 	}
+
 	doc, err := documentOf("Route", with("60/m"))
 	if err != nil || !strings.Contains(string(doc.JSON), `"rate":"60/m"`) {
-		t.Errorf("%s, %v", doc.JSON, err)
+		t.Errorf("rate 60/m: document = %s, error %v; want the rate unchanged in the document", doc.JSON, err)
 	}
+
 	if _, err := documentOf("Route", with("60")); err == nil || !strings.Contains(err.Error(), "such as 60/m") {
-		t.Errorf("without a unit: %v", err)
+		t.Errorf("rate without a unit: got error %v, want the hint \"such as 60/m\"", err)
 	}
 }
 
-func TestStepUpAndDeviceAttributes(t *testing.T) {
+func TestStepUpAndDeviceAttributesReachDocument(t *testing.T) {
 	t.Parallel()
 	for kind, tc := range map[string]struct{ text, want string }{
 		"Route": {strings.Replace(route, `"anyone": true`, `"anyone": true, "acr": ["phr"], "devices": ["laptops"]`, 1),
@@ -188,11 +198,12 @@ func TestStepUpAndDeviceAttributes(t *testing.T) {
 	} {
 		doc, err := documentOf(kind, value(t, kind, tc.text))
 		if err != nil || !strings.Contains(string(doc.JSON), tc.want) {
-			t.Errorf("%s: %s, %v", kind, doc.JSON, err)
+			t.Errorf("%s: document = %s, error %v; want it to contain %s", kind, doc.JSON, err, tc.want)
 		}
 	}
+
 	_, err := documentOf("DeviceAuthority", value(t, "DeviceAuthority", `{"name": "laptops", "ca": "ca.pem"}`))
 	if err == nil || !strings.Contains(err.Error(), "ca: ") {
-		t.Errorf("a path as ca: %v", err)
+		t.Errorf("file path as ca: got error %v, want one about the ca field", err)
 	}
 }

@@ -32,12 +32,12 @@ import (
 const (
 	betweenRequests = 24 * time.Hour / 10_000_000
 	routesOfUser    = 20
-	// The feed waits for the aggregator, so that the disk holds little.
+	// The feed pauses at these backlogs until the aggregator catches up, to limit disk use.
 	maxInSpool     = 10_000    // records
 	maxUnconverted = 512 << 20 // bytes
 )
 
-// request is what the ledger keeps of a record that was fed. Answers are compared with it.
+// request is the ledger's entry for one generated record. Search results are compared with the ledger.
 type request struct {
 	id          [16]byte
 	at          int64 // Unix nanoseconds
@@ -47,12 +47,12 @@ type request struct {
 
 func (r request) requestID() string { return hex.EncodeToString(r.id[:]) }
 
-// requestSource draws requests at random, and makes their records after real ones.
+// requestSource generates random requests, and builds their records from real records as templates.
 type requestSource struct {
 	*rand.Rand
 	company          *company
 	addresses        []string       // by user
-	routes           [][]int        // by user, without route 0, which all have
+	routes           [][]int        // by user; omits route 0, which every user has
 	allowed, refused []audit.Record // by route
 }
 
@@ -66,6 +66,7 @@ func newRequestSource(c *company) *requestSource {
 		}
 		s.routes = append(s.routes, routes)
 	}
+
 	for i := range companyRoutes {
 		forRoute := func(r audit.Record) audit.Record {
 			rename := strings.NewReplacer(companyRoute(0), companyRoute(i)).Replace
@@ -88,6 +89,7 @@ func (s *requestSource) next(at time.Time) (request, audit.Record) {
 	if s.IntN(100) >= 7 {
 		q.route = uint16(s.routes[q.user][s.IntN(routesOfUser-1)])
 	}
+
 	r, actor := s.allowed[q.route], s.company.actors[q.user]
 	if q.refused {
 		r = s.refused[q.route]
@@ -98,6 +100,7 @@ func (s *requestSource) next(at time.Time) (request, audit.Record) {
 			r.Method, r.BytesIn = http.MethodPost, 1+s.Int64N(4000)
 		}
 	}
+
 	r.Time, r.RequestID, r.Actor, r.SourceIP = at, q.requestID(), actor, s.addresses[q.user]
 	r.ViewAgeMS = s.Int64N(1000)
 	paths := [...]string{"/", "/api/search", "/api/me", "/static/app.js", "/static/app.css", "/reports/monthly",
@@ -109,13 +112,14 @@ func (s *requestSource) next(at time.Time) (request, audit.Record) {
 	return q, r
 }
 
-// unsynced is a file of a spool that need not survive a crash.
+// unsynced is a spool file whose Sync does nothing, because it need not survive a crash.
 type unsynced struct{ *os.File }
 
 func (unsynced) Sync() error { return nil }
 
-// takeOver runs the spool and the shipper of a stopped proxy, with its key and certificate, until ctx ends.
-// A proxy that shipped portions itself would begin a run for each, and leave as many open segments.
+// takeOver runs the spool and shipper of a stopped proxy in this process, with the proxy's key and
+// certificate, until ctx is canceled. If the proxy itself shipped the records in batches, it would start a
+// new run for each batch, and leave an open segment for each.
 func (c *company) takeOver(
 	ctx context.Context, running *errgroup.Group, n *harness.MixedNode, now func() time.Time,
 ) *spool.Spool {
@@ -124,6 +128,7 @@ func (c *company) takeOver(
 	if err != nil {
 		c.T.Fatal(err)
 	}
+
 	id, err := identity.Read(ctx, node.SealedDirectory(n.Data, nil, 0))
 	if err != nil {
 		c.T.Fatal(err)
@@ -132,6 +137,7 @@ func (c *company) takeOver(
 	if err != nil {
 		c.T.Fatal(err)
 	}
+
 	roots, err := id.Bundle()
 	if err != nil {
 		c.T.Fatal(err)
@@ -142,6 +148,7 @@ func (c *company) takeOver(
 	if err != nil {
 		c.T.Fatal(err)
 	}
+
 	s, err := spool.Open(spool.Config{Dir: id.Path(identity.SpoolDir), Node: id.NodeID, Region: n.Region,
 		Mesh: id.MeshID, Signer: audit.SignWith(id.NodeKey()), SegmentBytes: companySegments, Now: now,
 		OpenFile: func(path string, flag int) (spool.File, error) {
@@ -151,6 +158,7 @@ func (c *company) takeOver(
 	if err != nil {
 		c.T.Fatal(err)
 	}
+
 	shipper := collect.NewShipper(collect.ShipperConfig{Spool: s, StallAfter: harness.DoneWithin,
 		Logger:      slog.New(slog.NewTextHandler(c.T.Output(), nil)),
 		Aggregators: func(context.Context) ([]string, error) { return []string{aggregator.NodeID}, nil },
@@ -159,24 +167,25 @@ func (c *company) takeOver(
 				dialer.DialOptions(meshpeer.ProtoAudit, name)...)
 			return iapmeshv1.NewAuditIngestServiceClient(conn), func() { _ = conn.Close() }, err
 		}})
+
 	running.Go(func() error { return s.Run(ctx) })
 	running.Go(func() error { return shipper.Run(ctx) })
 	return s
 }
 
-// checkpointEvery is how often each spool signs a checkpoint, by the dates of its records. A node does so each
-// second. Each one costs several syncs, which take most of the time of a feed.
+// checkpointEvery returns how often each spool signs a checkpoint, in terms of its records' timestamps. A
+// real node does so every second. Each checkpoint costs several syncs, which dominate the time of a feed.
 func checkpointEvery(t testing.TB) time.Duration {
 	t.Helper()
 	every, err := time.ParseDuration(cmp.Or(os.Getenv("IAPMESH_AUDIT_CHECKPOINT"), "1s"))
 	if err != nil || every < time.Second || every > time.Minute {
-		t.Fatal("CHECKPOINT: want a time from 1s to 1m")
+		t.Fatal("invalid CHECKPOINT (IAPMESH_AUDIT_CHECKPOINT): want a duration from 1s to 1m")
 	}
 	return every
 }
 
-// feed sends records through the spools of the stopped proxies, and returns their mean size. They are dated
-// as 10 million a day, the last one now.
+// feed sends records through the spools of the stopped proxies, and returns their mean size. The timestamps
+// correspond to 10 million records a day, and the last one is now.
 func (c *company) feed(records int) (size float64) {
 	c.T.Helper()
 	began, source, perCheckpoint := time.Now(), newRequestSource(c), int(checkpointEvery(c.T)/betweenRequests)
@@ -185,14 +194,16 @@ func (c *company) feed(records int) (size float64) {
 	}
 	var date atomic.Int64
 	date.Store(dateOf(0).UnixNano())
+
 	ctx, stop := context.WithCancel(c.T.Context())
 	var running errgroup.Group
 	defer func() {
 		stop()
 		if err := running.Wait(); err != nil {
-			c.T.Error(err)
+			c.T.Errorf("run the spools and shippers: %v", err)
 		}
 	}()
+
 	var spools []*spool.Spool
 	for _, n := range c.proxies {
 		spools = append(spools, c.takeOver(ctx, &running, n, func() time.Time { return time.Unix(0, date.Load()) }))
@@ -200,7 +211,7 @@ func (c *company) feed(records int) (size float64) {
 	checkpoint := func(mayHold uint64) {
 		for _, s := range spools {
 			<-s.Hasten()
-			harness.Eventually(c.T, harness.ReadyWithin, "the aggregator takes records", func() error {
+			harness.Eventually(c.T, harness.ReadyWithin, "the aggregator has drained the spool", func() error {
 				if n := s.Depth(); n > mayHold {
 					return fmt.Errorf("%d wait", n)
 				}
@@ -208,6 +219,7 @@ func (c *company) feed(records int) (size float64) {
 			})
 		}
 	}
+
 	c.ledger = make([]request, 0, records)
 	const sampleEvery = 100
 	for i := range records {
@@ -226,11 +238,12 @@ func (c *company) feed(records int) (size float64) {
 			size += float64(audit.FrameHeader + len(r.AppendJSON(nil)))
 		}
 	}
+
 	checkpoint(0)
 	return size * sampleEvery / float64(records)
 }
 
-// convertsUntil waits until at most so many bytes are left to convert.
+// convertsUntil waits until the aggregator has at most left bytes to convert.
 func (c *company) convertsUntil(left float64) {
 	c.T.Helper()
 	harness.Eventually(c.T, 10*time.Minute, "the aggregator has converted its segments", func() error {
@@ -241,7 +254,7 @@ func (c *company) convertsUntil(left float64) {
 	})
 }
 
-// settles waits until the aggregator has converted and merged all that it will.
+// settles waits until the aggregator has finished converting and merging segments.
 func (c *company) settles() {
 	c.T.Helper()
 	harness.Eventually(c.T, 10*time.Minute, "the aggregator is idle", func() error {
@@ -253,10 +266,11 @@ func (c *company) settles() {
 	})
 }
 
-// cores is CPU time per time.
+// cores is CPU use as a fraction of one core.
 type cores struct{ aggregator, control float64 }
 
-// idleUse watches the nodes for longer than the aggregator pauses between two looks at its store.
+// idleUse measures the nodes' CPU use over a period longer than the interval at which the aggregator scans
+// its store.
 func (c *company) idleUse() cores {
 	began, aggregator, control := time.Now(), c.aggregator.CPU(), c.control.CPU()
 	<-time.After(3 * time.Second)

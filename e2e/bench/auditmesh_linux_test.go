@@ -26,27 +26,27 @@ const (
 	companyUsers     = 1200
 	companyRoutes    = 200
 	companyConsole   = "console.localhost"
-	companySegments  = 4 << 20 // of spools
-	companyRouteName = "team-" // and a number
+	companySegments  = 4 << 20 // size of a spool segment
+	companyRouteName = "team-" // prefix, followed by a number
 )
 
 // company is the mesh of TestAuditScale: a control node with the console, an aggregator and three proxies,
-// each in a process of its own.
+// each in its own process.
 type company struct {
 	*harness.MixedMesh
 	control, aggregator *harness.MixedNode
 	proxies             []*harness.MixedNode
-	console             string // its address
+	console             string // the console's address
 
-	actors           []audit.Actor  // of the users' real sessions
-	allowed, refused audit.Record   // real requests for route 0
-	early            []audit.Record // all that the mesh has recorded by itself, before the log was fed
-	ledger           []request      // what was fed, the oldest first
+	actors           []audit.Actor  // taken from the users' real sessions
+	allowed, refused audit.Record   // records of real requests for route 0, used as templates
+	early            []audit.Record // everything that the mesh recorded by itself before the feed
+	ledger           []request      // the generated requests, oldest first
 }
 
 func companyRoute(i int) string { return fmt.Sprintf("%s%03d", companyRouteName, i) }
 
-// startCompany has a program create the mesh and run all nodes, and signs all users in.
+// startCompany creates a mesh whose nodes all run the given program, and signs all users in.
 func startCompany(t *testing.T, program string) *company {
 	t.Helper()
 	c := startCompanyNodes(t, program)
@@ -73,6 +73,7 @@ func startCompanyNodes(t *testing.T, program string) *company {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	m.Nodes = []*harness.MixedNode{
 		{Name: "control", Region: "eu", Roles: "control"},
 		{Name: "aggregator", Region: "eu", Roles: "aggregator"},
@@ -83,6 +84,7 @@ func startCompanyNodes(t *testing.T, program string) *company {
 	address, bootstrapKey := nodetest.Addresses(t), filepath.Join(m.Dir, "bootstrap.key")
 	c := &company{MixedMesh: m, control: m.Nodes[0], aggregator: m.Nodes[1], proxies: m.Nodes[2:],
 		console: address()}
+
 	for _, n := range m.Nodes {
 		n.Mesh, n.Out, n.Data = m, &harness.Output{}, filepath.Join(m.Dir, n.Name)
 		n.API, n.Gossip, n.Proxy, n.Ops = address(), address(), address(), address()
@@ -101,10 +103,12 @@ func startCompanyNodes(t *testing.T, program string) *company {
 		}
 		n.Config = m.Write(n.Name+".yaml", text)
 	}
-	c.serveOthers(cert, key)
+
+	c.startProviderAndApp(cert, key)
 	m.Run("init", "--config", c.control.Config, "--trust-domain", "mesh.test", "--bootstrap-key-file",
 		bootstrapKey, "--bootstrap-grants", "control,proxy,aggregator", "--profile-out", m.Profile)
 	t.Cleanup(m.End)
+
 	c.control.Start(program)
 	c.control.IsReady()
 	for _, n := range m.Nodes[1:] {
@@ -115,7 +119,7 @@ func startCompanyNodes(t *testing.T, program string) *company {
 	return c
 }
 
-// withConsole is the first configuration, with a console for dev/staff.
+// withConsole returns the initial configuration, with a console that dev/staff may view.
 func (c *company) withConsole() string {
 	return strings.Replace(c.Configuration(), "\nregions:",
 		"\nconsole: {hosts: ["+companyConsole+"], viewers: [dev/staff]}\nregions:", 1)
@@ -125,8 +129,8 @@ func (c *company) routeThatRefuses(i int, methods string) string {
 	return c.Route(companyRoute(i), "/"+companyRoute(i), "") + "deny: [{methods: [" + methods + "]}]\n"
 }
 
-// serveOthers runs the identity provider and an application.
-func (c *company) serveOthers(cert, key string) {
+// startProviderAndApp runs the identity provider and an application.
+func (c *company) startProviderAndApp(cert, key string) {
 	c.T.Helper()
 	application := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {}))
 	c.T.Cleanup(application.Close)
@@ -135,6 +139,7 @@ func (c *company) serveOthers(cert, key string) {
 		c.T.Fatal(err)
 	}
 	c.Provider, c.App = "https://"+l.Addr().String(), application.URL
+
 	var people []idp.User
 	for i := range companyUsers {
 		people = append(people, idp.User{Username: harness.UserName(i) + "@example.com", Subject: harness.UserName(i),
@@ -147,19 +152,22 @@ func (c *company) serveOthers(cert, key string) {
 	if err != nil {
 		c.T.Fatal(err)
 	}
+
 	provider := &http.Server{Handler: p.Handler()}
 	c.T.Cleanup(func() { _ = provider.Close() })
 	go func() { _ = provider.ServeTLS(l, cert, key) }()
 }
 
-// signAllIn gives each user a real session, because `diff` skips the requests of unknown users and `explain`
-// reads the groups of a session. It keeps the records after which others are made.
+// signAllIn gives each user a real session, because `diff` skips the requests of unknown users and
+// `explain` reads the groups of a session. It keeps the real records that serve as templates for generated
+// ones.
 func (c *company) signAllIn() {
 	c.T.Helper()
 	var last harness.Member
 	for i := range companyUsers {
 		last = c.proxies[i%len(c.proxies)].SignsIn()
 	}
+
 	client := dev.Client(c.ClientConfig(c.proxies[0].Dial))
 	defer client.CloseIdleConnections()
 	for _, method := range []string{http.MethodGet, http.MethodDelete} {
@@ -174,6 +182,7 @@ func (c *company) signAllIn() {
 		}
 		response.Body.Close()
 	}
+
 	for _, n := range c.proxies {
 		n.Stop()
 	}
@@ -205,20 +214,20 @@ func (c *company) signAllIn() {
 	})
 }
 
-// recordsIn reads what `audit query -o json` has printed.
+// recordsIn parses the output of `audit query -o json`.
 func recordsIn(t testing.TB, out string) (all []audit.Record) {
 	t.Helper()
 	for line := range strings.Lines(out) {
 		var r struct{ Record audit.Record }
 		if err := json.Unmarshal([]byte(line), &r); err != nil {
-			t.Fatalf("audit query: %v: %s", err, line)
+			t.Fatalf("parse the output of audit query: %v: %s", err, line)
 		}
 		all = append(all, r.Record)
 	}
 	return all
 }
 
-// openConsole signs in at a page that does not read the audit log.
+// openConsole signs in to the console, at a page that does not read the audit log.
 func (c *company) openConsole() *dev.Browser {
 	c.T.Helper()
 	browser := dev.NewBrowser(c.ClientConfig(func(ctx context.Context) (net.Conn, error) {
@@ -238,12 +247,13 @@ func (c *company) bodyOf(response *http.Response, err error) string {
 	defer response.Body.Close()
 	a, err := harness.ReadAnswer(response)
 	if err != nil || a.Status != http.StatusOK {
-		c.T.Fatalf("%s: status %d, %v: %s", a.URL, a.Status, err, harness.Tail(string(a.Body), 12))
+		c.T.Fatalf("GET %s: status = %d, error %v; want 200: %s", a.URL, a.Status, err, harness.Tail(string(a.Body), 12))
 	}
 	return string(a.Body)
 }
 
-// unconverted is how many bytes wait to be converted. Release 0.2 lacks the metric, and converts nothing.
+// unconverted returns how many bytes the aggregator has yet to convert. Release 0.2 lacks the metric and
+// converts nothing, so it returns 0 for that release.
 func (c *company) unconverted() float64 {
 	c.T.Helper()
 	client := dev.Client(dev.Config{Timeout: harness.RequestWithin})
@@ -257,13 +267,15 @@ func (c *company) unconverted() float64 {
 			return n
 		}
 	}
+
 	if c.Executable == harness.Binary(c.T) {
-		c.T.Fatal("the aggregator does not say how much waits to be converted")
+		c.T.Fatal("the aggregator does not export iapmesh_audit_aggregator_unconverted_bytes")
 	}
 	return 0
 }
 
-// stored is the size of the aggregator's store, and of the part that is converted, with its index.
+// stored returns the size in bytes of the aggregator's whole store, and of its converted part including the
+// index.
 func (c *company) stored() (all, archive float64) {
 	c.T.Helper()
 	dir := filepath.Join(c.aggregator.Data, node.CollectDir)

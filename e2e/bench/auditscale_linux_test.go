@@ -15,41 +15,43 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// The aims that belong to no search. All aims are for the largest log.
+// Performance targets other than those of individual searches. All targets apply to the largest log.
 const (
-	aimGrowth       = 3   // of a search, from the smallest log to the largest
-	aimDisk         = 120 // bytes a record
+	aimGrowth       = 3   // factor by which a search may slow down from the smallest log to the largest
+	aimDisk         = 120 // bytes per record
 	aimMemory       = 400 // MB
-	aimMemoryGrowth = 1.2 // none, but a peak depends on when garbage is collected
-	aimStoring      = 1.5 // times the CPU time of the older release
+	aimMemoryGrowth = 1.2 // no growth is intended, but the peak depends on when garbage is collected
+	aimStoring      = 1.5 // CPU time to store a record, relative to the older release
 )
 
-// TestAuditScale measures the audit log at each size of IAPMESH_AUDIT_RECORDS, with a mesh for each, and
-// fails if an aim is missed. The aims of searches are for the aggregator's median CPU time. IAPMESH_OLD is an
-// older binary, with which the CPU time to store a record is compared.
+// TestAuditScale measures the audit log at each size in IAPMESH_AUDIT_RECORDS, with a new mesh for each,
+// and fails if a target is missed. The search targets apply to the aggregator's median CPU time.
+// IAPMESH_OLD names an older binary against which the CPU time to store a record is compared.
 //
-// Records are dated at 10 million a day, with a checkpoint every second unless CHECKPOINT is set. They come
-// from 1,200 users with 20 of 200 routes each, and 2 % are denials.
+// The timestamps correspond to 10 million records a day, with a checkpoint every second unless CHECKPOINT
+// is set. The records come from 1,200 users with 20 of 200 routes each, and 2 % are denials.
 //
-// With a million records, aimDisk is missed, because open segments are a large part of so small a log.
+// With a million records, aimDisk is missed, because open segments are a large part of such a small log.
 func TestAuditScale(t *testing.T) {
 	var sizes []int
 	for _, text := range strings.Fields(os.Getenv("IAPMESH_AUDIT_RECORDS")) {
 		n, err := strconv.Atoi(text)
 		if err != nil || n < 10_000 {
-			t.Fatalf("RECORDS has %q: want numbers from 10000", text)
+			t.Fatalf("invalid size %q in RECORDS (IAPMESH_AUDIT_RECORDS): want a number of at least 10000", text)
 		}
 		sizes = append(sizes, n)
 	}
 	if len(sizes) == 0 {
-		t.Skip("only make bench-audit runs it")
+		t.Skip("make bench-audit runs this test")
 	}
+
 	slices.Sort(sizes)
 	t.Logf("each proxy signs a checkpoint for every %s of records", checkpointEvery(t))
 	var timesOld float64
 	if program := os.Getenv("IAPMESH_OLD"); program != "" {
 		t.Run("turns", func(t *testing.T) { timesOld = compareStoring(t, program, sizes[0]) })
 	}
+
 	var all []auditFigures
 	for _, records := range sizes {
 		t.Run(strconv.Itoa(records), func(t *testing.T) { all = append(all, measureAuditLog(t, records)) })
@@ -59,17 +61,17 @@ func TestAuditScale(t *testing.T) {
 	}
 }
 
-// auditFigures are those of one size.
+// auditFigures are the measurements for one log size.
 type auditFigures struct {
 	records       int
 	searches      map[string][]cost
-	storing       float64 // µs of CPU time a record
-	disk, archive float64 // bytes a record
-	// Peaks of resident memory, in MB: until all was stored and converted, and until the end.
+	storing       float64 // µs of CPU time per record
+	disk, archive float64 // bytes per record
+	// Peak resident memory in MB, after all records were stored and converted, and at the end of the run.
 	memoryStoring, memory float64
 }
 
-// store feeds the log, and returns the aggregator's CPU time for a record, in µs.
+// store feeds records into the log, and returns the aggregator's CPU time per record, in µs.
 func (c *company) store(records int) float64 {
 	began, before, own := time.Now(), c.aggregator.CPU(), harness.ProcessCPU(c.T, os.Getpid())
 	size := c.feed(records)
@@ -83,8 +85,8 @@ func (c *company) store(records int) float64 {
 	return each
 }
 
-// compareStoring has an older program and this one store records in turns, since the speed of a machine
-// drifts. It returns the median ratio of their CPU times. A turn has at most so many records.
+// compareStoring has an older program and the current build store records alternately, because a machine's
+// speed drifts. It returns the median ratio of their CPU times. Each turn stores at most atMost records.
 func compareStoring(t *testing.T, program string, atMost int) float64 {
 	t.Helper()
 	const turns, warmUp, segmentBytes = 5, 5000, 64 << 20
@@ -92,8 +94,10 @@ func compareStoring(t *testing.T, program string, atMost int) float64 {
 	old.feed(warmUp)
 	size := current.feed(warmUp)
 	current.settles()
-	// Only a full segment is converted, and each turn begins new ones. So a turn just fills one for each proxy.
+	// Only full segments are converted, and each turn starts new ones, so a turn stores just enough to fill
+	// one segment per proxy.
 	records := min(atMost, int(1.02*segmentBytes/size)*len(current.proxies))
+
 	var ratios []float64
 	for turn := range turns {
 		order, each := []*company{old, current}, map[*company]float64{}
@@ -106,10 +110,12 @@ func compareStoring(t *testing.T, program string, atMost int) float64 {
 		ratios = append(ratios, each[current]/each[old])
 		t.Logf("turn %d: %.1f µs, %.2f times the %.1f µs of OLD", turn+1, each[current], ratios[turn], each[old])
 	}
+
 	all, archive := current.stored()
 	converted := 1 - (all-archive)/(size*float64(warmUp+turns*records))
 	if t.Logf("%.0f %% of the records are converted", 100*max(converted, 0)); records < atMost && converted < 0.9 {
-		t.Error("the turns do not show what it costs to convert")
+		t.Errorf("fraction of records converted = %v, want at least 0.9 so that the turns include the cost of conversion",
+			converted)
 	}
 	return harness.Median(ratios)
 }
@@ -120,11 +126,13 @@ func measureAuditLog(t *testing.T, records int) auditFigures {
 	peak := func() float64 { return harness.ProcessStatus(t, c.aggregator.Cmd.Process.Pid, "VmHWM") * 1024 / 1e6 }
 	f := auditFigures{records: records, searches: map[string][]cost{}, storing: c.store(records)}
 	f.memoryStoring = peak()
-	indexDeleted := time.Now().Add(time.Minute) // files that were merged stay so long
+	indexDeleted := time.Now().Add(time.Minute) // merged index files are kept for this long
+
 	for _, n := range c.proxies {
 		n.Start(harness.Binary(t))
 	}
 	c.IsHealthy()
+
 	a := &auditor{company: c, random: rand.New(rand.NewPCG(3, 4)), browser: c.openConsole(), idle: c.idleUse()}
 	t.Logf("idle, the aggregator uses %.1f %% of a core", 100*a.idle.aggregator)
 	for _, s := range auditSearches() {
@@ -133,6 +141,7 @@ func measureAuditLog(t *testing.T, records int) auditFigures {
 		}
 		f.searches[s.name], a.costs = a.costs, nil
 	}
+
 	f.memory = peak()
 	if _, archive := c.stored(); archive > 0 {
 		<-time.After(time.Until(indexDeleted))
@@ -142,7 +151,7 @@ func measureAuditLog(t *testing.T, records int) auditFigures {
 	return f
 }
 
-// auditRow is a figure at each size. An aim of zero is none.
+// auditRow is one metric of the report, at each log size. A target of zero means that there is none.
 type auditRow struct {
 	name           string
 	figure         func(auditFigures) float64
@@ -169,6 +178,7 @@ func reportAuditFigures(t *testing.T, all []auditFigures, timesOld float64) {
 				harness.Median(each(last, func(c cost) float64 { return c.control })),
 				harness.Median(each(last, func(c cost) float64 { return c.command })))})
 	}
+
 	rows = append(rows,
 		auditRow{name: "disk, bytes a record", figure: func(f auditFigures) float64 { return f.disk }, aim: aimDisk},
 		auditRow{name: "  without open segments", figure: func(f auditFigures) float64 { return f.archive }},
@@ -189,6 +199,7 @@ func reportAuditFigures(t *testing.T, all []auditFigures, timesOld float64) {
 		fmt.Fprintf(table, "%d\t", f.records)
 	}
 	fmt.Fprintln(table, "aim\tgrowth\taim\tslowest\tcontrol node\tcommand")
+
 	var missed []string
 	for _, r := range rows {
 		if !r.print(table, all) {
@@ -199,11 +210,11 @@ func reportAuditFigures(t *testing.T, all []auditFigures, timesOld float64) {
 		t.Fatal(err)
 	}
 	if len(missed) > 0 {
-		t.Errorf("aims are missed: %s", strings.Join(missed, "; "))
+		t.Errorf("targets missed: %s", strings.Join(missed, "; "))
 	}
 }
 
-// print writes the row, and reports whether it meets its aims.
+// print writes the row, and reports whether it meets its targets.
 func (r auditRow) print(table io.Writer, all []auditFigures) (met bool) {
 	met = true
 	judge := func(figure, aim float64) string {
@@ -216,6 +227,7 @@ func (r auditRow) print(table io.Writer, all []auditFigures) (met bool) {
 		met = false
 		return fmt.Sprint(aim, " MISSED")
 	}
+
 	fmt.Fprintf(table, "%s\t", r.name)
 	for _, f := range all {
 		fmt.Fprintf(table, "%.*f\t", map[bool]int{true: 2, false: 1}[r.figure(f) < 2], r.figure(f))

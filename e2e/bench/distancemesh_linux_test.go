@@ -31,12 +31,12 @@ func (l *distanceLab) startMesh() {
 		n.Config = l.Write(n.Name+".yaml", l.nodeConfig(n))
 	}
 
-	// An old release also creates the mesh, so that no feature is enabled that it lacks.
+	// If an old release is used, it also creates the mesh, so that no feature is enabled that it lacks.
 	old := os.Getenv("IAPMESH_OLD")
 	if old != "" {
 		for name := range strings.SplitSeq(cmp.Or(os.Getenv("IAPMESH_OLD_AT"), "far"), ",") {
 			if l.network.Host(name) == nil {
-				l.T.Fatalf("OLD_AT has %q: want near, far, site or control, separated by commas", name)
+				l.T.Fatalf("invalid node %q in OLD_AT: want near, far, site or control, separated by commas", name)
 			}
 			l.Named(name).Program = old
 		}

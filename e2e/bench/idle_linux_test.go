@@ -23,7 +23,7 @@ import (
 const (
 	idleRegions = 3
 	idleRTT     = 80 * time.Millisecond
-	idleSettle  = 45 * time.Second // until every proxy has probed every distant proxy once
+	idleSettle  = 45 * time.Second // long enough for every proxy to probe every distant proxy once
 	idleWindow  = 60 * time.Second
 )
 
@@ -33,13 +33,13 @@ const (
 func TestIdleTraffic(t *testing.T) {
 	sizes := strings.Fields(os.Getenv("IAPMESH_PROXIES"))
 	if len(sizes) == 0 {
-		t.Skip("only make bench-idle runs it")
+		t.Skip("make bench-idle runs this test")
 	}
 
 	for _, size := range sizes {
 		proxies, err := strconv.Atoi(size)
 		if err != nil || proxies < 1 || proxies > 200 {
-			t.Fatalf("PROXIES has %q: want numbers from 1 to 200", size)
+			t.Fatalf("invalid size %q in PROXIES: want a number from 1 to 200", size)
 		}
 
 		t.Run(size, func(t *testing.T) {
@@ -167,11 +167,12 @@ func (l *idleLab) startMesh() {
 	l.Run("apply", "-f", l.Write("mesh.yaml", resources), "--wait")
 }
 
-// checkStatus fails the test if the mesh was unhealthy, or reports another round trip than the network has.
+// checkStatus fails the test if a node is down, or if the mesh reports a round-trip time that differs from
+// the simulated network's.
 func (l *idleLab) checkStatus() {
 	status := must.Get(l.Status())
 	if slices.ContainsFunc(status.Nodes, func(n *iapmeshv1.NodeStatus) bool { return !n.Live }) {
-		l.T.Errorf("a node is down: %v", status.Warnings)
+		l.T.Errorf("a node is not live, want all nodes live; warnings: %v", status.Warnings)
 	}
 
 	for _, link := range status.GetLinks().GetLinks() {

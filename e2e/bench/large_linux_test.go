@@ -8,13 +8,14 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// TestLargeMesh is the short form of TestLargeMeshCosts. It checks bytes, commits and results, and no time.
+// TestLargeMesh is the short form of TestLargeMeshCosts. It checks bytes, commit counts and results, but no
+// timings.
 func TestLargeMesh(t *testing.T) {
 	if !harness.InOwnNetwork(t) {
 		return
 	}
 	const size = 200
-	m := startLargeMesh(t, largeConfig{size: size, calm: 300 * time.Millisecond, patience: 3 * time.Minute})
+	m := startLargeMesh(t, largeConfig{size: size, quietPeriod: 300 * time.Millisecond, patience: 3 * time.Minute})
 	must := func(what string, err error) {
 		t.Helper()
 		if err != nil {
@@ -23,7 +24,7 @@ func TestLargeMesh(t *testing.T) {
 	}
 	must("grow", m.growTo(size))
 
-	least := math.Inf(1) // another commit may fall into the time of a join
+	least := math.Inf(1) // Take the smallest of three joins, because an unrelated commit may coincide with one.
 	for range 3 {
 		join, err := m.repeat("join", 1, m.joinOne)
 		must("join", err)
@@ -31,7 +32,7 @@ func TestLargeMesh(t *testing.T) {
 		least = min(least, join.bytes)
 	}
 	if least > 4000 {
-		t.Errorf("a join sends %.0f bytes to another proxy", least)
+		t.Errorf("a join sent %.0f bytes to another proxy, want at most 4000", least)
 	}
 
 	departure, err := m.repeat("departure", 1, m.leaveOne)
@@ -43,13 +44,14 @@ func TestLargeMesh(t *testing.T) {
 	rotation, err := m.repeat("rotation", 1, m.rotateSessionKeys)
 	must("rotate", err)
 	m.say("the rotation of all session keys: %s", rotation)
-	// Without batches, each key takes three. A slow machine makes more batches, because they are due by time.
+	// Without batching, each key takes three commits. A slow machine makes more batches, because they are
+	// flushed on a timer.
 	if rotation.commits > size {
-		t.Errorf("the rotation of %d session keys took %.0f commits", size, rotation.commits)
+		t.Errorf("rotating %d session keys took %.0f commits, want at most one per key", size, rotation.commits)
 	}
 	// The benchmark checks the target of 250 bytes. Here, a slow machine can add the records of late nodes.
 	if perKey := rotation.bytes / size; perKey > 600 {
-		t.Errorf("the rotation sent a proxy %.0f bytes for each session key", perKey)
+		t.Errorf("the rotation sent a proxy %.0f bytes per session key, want at most 600", perKey)
 	}
 
 	killed, err := m.killLeader()

@@ -20,14 +20,15 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/hollow"
 )
 
-// TestLargeMeshSites is `make bench-mesh NODES=3000 SITES=2000`. It adds dial_out proxies and counts the
-// connections between all nodes. Budget: 50,000. A small machine cannot carry them all, so it runs a quarter
-// of the nodes at a time and adds up the counts. It therefore covers neither a simultaneous start nor user
-// traffic.
+// TestLargeMeshSites implements `make bench-mesh NODES=3000 SITES=2000`. It adds dial_out proxies (sites)
+// and counts the connections between all nodes, with a budget of 50,000. A small machine cannot carry them
+// all, so it runs a quarter of the nodes at a time and adds up the counts. It therefore covers neither a
+// simultaneous start nor user traffic.
 func TestLargeMeshSites(t *testing.T) {
 	if os.Getenv("IAPMESH_SITES") == "" {
-		t.Skip("make bench-mesh SITES=2000 NODES=3000 runs this")
+		t.Skip("make bench-mesh SITES=2000 NODES=3000 runs this test")
 	}
+
 	sites, err := strconv.Atoi(os.Getenv("IAPMESH_SITES"))
 	proxies, other := strconv.Atoi(os.Getenv("IAPMESH_NODES"))
 	if err != nil || other != nil || sites < 1 || proxies < nodesPerRegion || sites+proxies > 50_000 {
@@ -36,7 +37,8 @@ func TestLargeMeshSites(t *testing.T) {
 	if !harness.InOwnNetworkFor(t, 2*time.Hour, os.Stdout) {
 		return
 	}
-	b := &largeBench{largeMesh: startLargeMesh(t, largeConfig{size: proxies + sites, calm: time.Second,
+
+	b := &largeBench{largeMesh: startLargeMesh(t, largeConfig{size: proxies + sites, quietPeriod: time.Second,
 		patience: 20 * time.Minute})}
 	b.routesToSites(sites)
 	if err := b.joinUntil(proxies); err != nil {
@@ -46,10 +48,12 @@ func TestLargeMeshSites(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	spare := b.countSpares(addresses)
 	b.say("from sites to their relays: %s", spare)
 	own := b.countPoolByPool(addresses)
 	b.say("to control nodes and the aggregator: %s", own)
+
 	c := own.plus(spare)
 	b.say("%d sites beside %d hollow proxies: %s", sites, len(b.poolOf)-sites, c)
 	b.atMost("connections between all nodes", float64(c.all), 50_000, "", "")
@@ -58,7 +62,8 @@ func TestLargeMeshSites(t *testing.T) {
 
 func siteRegion(site int) string { return fmt.Sprintf("site-%03d", site/nodesPerRegion) }
 
-// routesToSites issues a private key for each region of sites, and gives it a route that all proxies serve.
+// routesToSites issues a private key for each region of sites, and gives the region a route that all
+// proxies serve.
 func (m *largeMesh) routesToSites(sites int) {
 	m.T.Helper()
 	config := strings.Replace(m.Configuration(), "regions: [eu, us, ap]\n", "", 1)
@@ -71,9 +76,9 @@ func (m *largeMesh) routesToSites(sites int) {
 	m.Run("apply", "-f", m.Write("mesh.yaml", config), "--wait")
 }
 
-// countSpares counts the spare connections of all sites, while no hollow node does anything else. If they
-// followed, nodes that wait for a core would be marked as silent, and each mark would make sites choose other
-// relays, whose handshakes make more nodes wait.
+// countSpares counts the spare connections of all sites while the hollow nodes are otherwise frozen. If
+// they followed the state, nodes that wait for CPU time would be marked as silent. Each mark would make
+// sites choose other relays, and those handshakes would delay even more nodes.
 func (m *largeMesh) countSpares(sites map[netip.Addr]bool) connections {
 	m.T.Helper()
 	if err := m.runHollow(); err != nil {
@@ -82,14 +87,16 @@ func (m *largeMesh) countSpares(sites map[netip.Addr]bool) connections {
 	if err := m.tellAll("Hollow.Freeze", Nothing(false)); err != nil {
 		m.T.Fatal(err)
 	}
-	c := m.connectSites(sites, 20*time.Second) // in which each spare connection answers four pings
+
+	c := m.connectSites(sites, 20*time.Second) // long enough for each spare connection to answer four pings
 	if err := m.stopHollow(); err != nil {
 		m.T.Fatal(err)
 	}
 	return c
 }
 
-// countPoolByPool adds up the connections over which nodes follow, report and ship their audit logs.
+// countPoolByPool runs one pool at a time, and adds up the connections over which nodes follow the state,
+// report, and ship their audit logs.
 func (m *largeMesh) countPoolByPool(sites map[netip.Addr]bool) (sum connections) {
 	m.T.Helper()
 	all := m.pools
@@ -99,14 +106,17 @@ func (m *largeMesh) countPoolByPool(sites map[netip.Addr]bool) (sum connections)
 		if err := m.startHollow(); err != nil {
 			m.T.Fatal(err)
 		}
+
 		shipped := m.awaitAll("the aggregator has the audit logs", func(s hollow.Status) bool { return s.Shipped })
 		running := len(m.hollowNodes())
 		c, err := countConnections(sites)
 		if err := errors.Join(shipped, err, m.stopHollow()); err != nil {
 			m.T.Fatal(err)
 		}
+
 		if c.all < 2*running {
-			m.T.Fatalf("%d nodes have only %s: each needs a control node and the aggregator", running, c)
+			m.T.Fatalf("%d nodes have only %s, want at least two each: one to a control node and one to the aggregator",
+				running, c)
 		}
 		m.say("  %s, with %d nodes: %s", pool.name, running, c)
 		sum = sum.plus(c)
@@ -114,7 +124,7 @@ func (m *largeMesh) countPoolByPool(sites map[netip.Addr]bool) (sum connections)
 	return sum
 }
 
-// connectSites lets the sites connect to their relays, and counts after some time.
+// connectSites lets the sites connect to their relays, and counts the connections after the given delay.
 func (m *largeMesh) connectSites(addresses map[netip.Addr]bool, after time.Duration) (c connections) {
 	m.T.Helper()
 	progress := func() string {
@@ -126,6 +136,7 @@ func (m *largeMesh) connectSites(addresses map[netip.Addr]bool, after time.Durat
 			m.T.Fatal(err)
 		}
 	}
+
 	<-time.After(after)
 	if err := m.await("all sites have all their connections", func() (err error) {
 		if err := m.tellAll("Hollow.Unconnected", Nothing(false)); err != nil {
@@ -134,12 +145,13 @@ func (m *largeMesh) connectSites(addresses map[netip.Addr]bool, after time.Durat
 		c, err = countConnections(addresses)
 		return err
 	}); err != nil {
-		m.T.Fatal(err)
+		m.T.Fatalf("count the sites' connections: %v", err)
 	}
 	return c
 }
 
-// joinSites also gives each pool one more proxy, with the whole view. It returns the addresses of the sites.
+// joinSites joins the sites, plus one proxy per pool that receives the whole state. It returns the sites'
+// addresses.
 func (m *largeMesh) joinSites(sites int) (map[netip.Addr]bool, error) {
 	addresses, specs := map[netip.Addr]bool{}, map[*hollowPool][]hollow.Spec{}
 	add := func(pool *hollowPool, change func(*hollow.Spec)) {
@@ -147,9 +159,11 @@ func (m *largeMesh) joinSites(sites int) (map[netip.Addr]bool, error) {
 		change(&s)
 		m.poolOf[s.Name], specs[pool] = pool, append(specs[pool], s)
 	}
+
 	for _, pool := range m.pools {
 		add(pool, func(s *hollow.Spec) { s.WholeView = true })
 	}
+
 	for i := range sites {
 		key, err := os.ReadFile(filepath.Join(m.Dir, siteRegion(i)+".key"))
 		if err != nil {
@@ -164,7 +178,7 @@ func (m *largeMesh) joinSites(sites int) (map[netip.Addr]bool, error) {
 		func() string { return "sites are joining" })
 }
 
-// connections are the established ones to mesh ports.
+// connections counts established connections to mesh ports.
 type connections struct{ all, ofSites int }
 
 func (c connections) plus(other connections) connections {
@@ -175,18 +189,21 @@ func (c connections) String() string {
 	return fmt.Sprintf("%d connections, %d of them from sites", c.all, c.ofSites)
 }
 
-// countConnections asks the kernel. It lists both ends of each connection; this takes the one that has dialed.
+// countConnections reads the kernel's TCP table. The table lists both ends of each connection, so only the
+// dialing end is counted.
 func countConnections(sites map[netip.Addr]bool) (c connections, err error) {
 	table, err := os.ReadFile("/proc/self/net/tcp")
 	if err != nil {
 		return c, err
 	}
+
 	const established, meshPort = "01", ":1D13"
 	for line := range strings.Lines(string(table)) {
 		fields := strings.Fields(line)
 		if fields[3] != established || !strings.HasSuffix(fields[2], meshPort) {
 			continue
 		}
+
 		from, err := hex.DecodeString(fields[1][:8])
 		if err != nil {
 			return c, err
@@ -200,7 +217,7 @@ func countConnections(sites map[netip.Addr]bool) (c connections, err error) {
 	return c, nil
 }
 
-// hasFewConnectionsToSites is the part of TestLargeMesh.
+// hasFewConnectionsToSites is the short form of TestLargeMeshSites that TestLargeMesh runs.
 func (m *largeMesh) hasFewConnectionsToSites() {
 	m.T.Helper()
 	const sites = 4
@@ -212,9 +229,10 @@ func (m *largeMesh) hasFewConnectionsToSites() {
 	if err := m.startHollow(); err != nil {
 		m.T.Fatal(err)
 	}
-	if err := m.settle(m.calm); err != nil {
+	if err := m.settle(m.quietPeriod); err != nil {
 		m.T.Fatal(err)
 	}
+
 	c := m.connectSites(addresses, 0)
 	for i, n := range m.proxies {
 		client := dev.Client(m.ClientConfig(n.Dial))
@@ -223,13 +241,15 @@ func (m *largeMesh) hasFewConnectionsToSites() {
 			_, err := m.visitors.signedIn[i].Asks(client, http.MethodPost, "/"+siteRegion(0), http.StatusNoContent)
 			return err
 		}); err != nil {
-			m.T.Error(err)
+			m.T.Errorf("request through a site: %v", err)
 		}
 	}
+
 	m.say("%d sites: %s", sites, c)
-	// Each has two to each of 16 relays, and a few of its own. Two to each proxy would be 400.
+	// Each site has two connections to each of 16 relays, and a few of its own. Two connections to every proxy
+	// would be 400.
 	if c.ofSites < sites*16 || c.ofSites > sites*60 {
-		m.T.Errorf("%d sites have %d connections", sites, c.ofSites)
+		m.T.Errorf("%d sites have %d connections, want 16 to 60 per site", sites, c.ofSites)
 	}
 }
 

@@ -23,14 +23,15 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// TestPeers is `make bench-peers`. It compares a node with other proxies, and with other nodes. All have the
-// same certificate and application, and may use all processors. Install haproxy, nginx-light and
-// nghttp2-client from Debian, and oauth2-proxy from conda-forge.
+// TestPeers implements `make bench-peers`. It compares a node with other proxies, and with other builds of
+// a node. All use the same certificate and application, and may use all processors. Install haproxy,
+// nginx-light and nghttp2-client from Debian, and oauth2-proxy from conda-forge.
 //
-// In each of TURNS rounds (36), the proxies take the load for TURN (200ms) in random order. A proxy's CPU
-// time includes the 200 ms after its turn. The test fails on any status other than 200, or if the identical
-// nodes "new" and "copy" differ by 5 % or more. A second table shows the nodes' allocations, system calls and
-// disk syncs per request. These include background work, so they also need an idle machine.
+// In each of TURNS rounds (default 36), the proxies take the load for TURN (default 200ms) in random order.
+// A proxy's CPU time includes the 200 ms after its turn. The test fails on any status other than 200, or if
+// the identical nodes "new" and "copy" differ by 5 % or more. A second table shows the nodes' allocations,
+// system calls and disk syncs per request. These include background work, so they also need an idle
+// machine.
 //
 // PEERS is a comma-separated list of haproxy, nginx, reverseproxy (Go's, with pooling), oauth2-proxy, new,
 // copy, after_answer, old (the binary in OLD, see tools/released.sh), or a binary's absolute path with an
@@ -46,16 +47,18 @@ import (
 // missed, and some runs miss the budget for WebSockets.
 func TestPeers(t *testing.T) {
 	if os.Getenv("IAPMESH_PEERS") == "" {
-		t.Skip("only make bench-peers runs it")
+		t.Skip("make bench-peers runs this test")
 	}
+
 	turns, err := strconv.Atoi(cmp.Or(os.Getenv("IAPMESH_TURNS"), "36"))
 	if err != nil || turns < 1 {
 		t.Fatalf("TURNS is %q: want a positive number", os.Getenv("IAPMESH_TURNS"))
 	}
 	length, err := time.ParseDuration(cmp.Or(os.Getenv("IAPMESH_TURN"), "200ms"))
 	if err != nil {
-		t.Fatalf("TURN: %v", err)
+		t.Fatalf("TURN is not a valid duration: %v", err)
 	}
+
 	needsProgram(t, "h2load", "Debian's nghttp2-client")
 	peers := startPeers(t, os.Getenv("IAPMESH_PEERS"), startApplication(t))
 	upload := filepath.Join(t.TempDir(), "upload")
@@ -96,7 +99,7 @@ func TestPeers(t *testing.T) {
 				m.load.run(warmUp)
 				all = append(all, m)
 			}
-			t.Log("the turns begin")
+			t.Log("warm-up finished; starting the measured turns")
 			takeTurns(t, all, turns, length)
 			printFigures(t, table, l.name, all)
 			printCounts(table, l.name, all)
@@ -145,7 +148,7 @@ func printFigures(t *testing.T, table io.Writer, load string, all []*measured) {
 	}
 }
 
-// peer is a proxy that is measured.
+// peer is one of the proxies that the benchmark compares.
 type peer struct {
 	name      string
 	node      bool
@@ -161,13 +164,14 @@ type peer struct {
 
 func named(name string) func(*peer) bool { return func(p *peer) bool { return p.name == name } }
 
-// sum adds up a figure of the process and its children: nginx has workers.
+// sum adds up a figure over the peer's process and its children, such as nginx's workers.
 func (p *peer) sum(t *testing.T, figure func(testing.TB, int) float64) float64 {
 	t.Helper()
 	children, err := os.ReadFile(fmt.Sprintf("/proc/%d/task/%[1]d/children", p.pid))
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	total := figure(t, p.pid)
 	for _, child := range strings.Fields(string(children)) {
 		pid, err := strconv.Atoi(child)
@@ -179,8 +183,8 @@ func (p *peer) sum(t *testing.T, figure func(testing.TB, int) float64) float64 {
 	return total
 }
 
-// processCPUSeconds reads the process's CPU clock (clock_getcpuclockid(3)). The steps of /proc are too large
-// for a short turn.
+// processCPUSeconds reads the process's CPU clock (clock_getcpuclockid(3)), because the resolution of /proc
+// is too coarse for a short turn.
 func processCPUSeconds(t testing.TB, pid int) float64 {
 	t.Helper()
 	var used unix.Timespec
@@ -192,7 +196,7 @@ func processCPUSeconds(t testing.TB, pid int) float64 {
 
 func processMemory(t testing.TB, pid int) float64 { return harness.ProcessStatus(t, pid, "RssAnon") }
 
-// peerConn is a connection of a user.
+// peerConn is a user's connection to a peer.
 type peerConn struct {
 	net.Conn
 	p *peer
@@ -217,6 +221,7 @@ func (c peerConn) asks(path string, want int, headers string) error {
 	if err != nil {
 		return err
 	}
+
 	r, err := http.ReadResponse(bufio.NewReaderSize(c, 1024), nil)
 	if err != nil {
 		return err
@@ -225,6 +230,7 @@ func (c peerConn) asks(path string, want int, headers string) error {
 	if r.StatusCode != want {
 		return fmt.Errorf("GET %s: status %d, want %d", path, r.StatusCode, want)
 	}
+
 	if want == http.StatusSwitchingProtocols {
 		return nil
 	}

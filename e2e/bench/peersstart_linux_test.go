@@ -35,8 +35,8 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// startPeers starts the peers that a list names, or "all". An absolute path is a binary of a node;
-// ":after_answer" may follow it.
+// startPeers starts the peers in a comma-separated list, or every peer for "all". An absolute path names a
+// node binary, and may be followed by ":after_answer".
 func startPeers(t *testing.T, list string, app application) []*peer {
 	t.Helper()
 	old := os.Getenv("IAPMESH_OLD")
@@ -46,12 +46,14 @@ func startPeers(t *testing.T, list string, app application) []*peer {
 			list += ",old"
 		}
 	}
+
 	others := map[string]func(*harness.DevMesh, application) *peer{
 		"haproxy": startHAProxy, "nginx": startNginx,
 		"oauth2-proxy": startOAuth2Proxy, "reverseproxy": startReverseProxy,
 	}
 	nodes := map[string]string{"new": harness.Binary(t), "copy": harness.Binary(t), "after_answer": harness.Binary(t) + ":after_answer",
 		"old": old}
+
 	names := strings.Split(list, ",")
 	peers := make([]*peer, len(names))
 	var m *harness.DevMesh
@@ -68,8 +70,9 @@ func startPeers(t *testing.T, list string, app application) []*peer {
 		peers[i] = nodeAsPeer(m, app, durable)
 	}
 	if m == nil {
-		t.Fatal("PEERS names no node: the others need its certificate")
+		t.Fatal("PEERS must include an iapmesh node, because the other proxies use its certificate")
 	}
+
 	for i, name := range names {
 		if start := others[name]; start != nil {
 			peers[i] = start(m, app)
@@ -87,8 +90,8 @@ func needsProgram(t testing.TB, name, from string) {
 	}
 }
 
-// nodeAsPeer has a node forward to the application. The first node is the aggregator too, which stores what
-// all others send: the last one is measured.
+// nodeAsPeer adds routes to the application, and returns the mesh's last node as a peer. It avoids the
+// first node, which is also the aggregator and stores all other nodes' records.
 func nodeAsPeer(m *harness.DevMesh, app application, durable string) *peer {
 	m.T.Helper()
 	file := filepath.Join(m.T.TempDir(), "bench.yaml")
@@ -104,6 +107,7 @@ func nodeAsPeer(m *harness.DevMesh, app application, durable string) *peer {
 		m.T.Fatal(err)
 	}
 	m.Run("apply", "-f", file)
+
 	in := m.In(m.Regions[len(m.Regions)-1].Name)
 	ana := m.Person("ana")
 	ana.SignsIn(in, m.Hosts.Echo)
@@ -114,6 +118,7 @@ func nodeAsPeer(m *harness.DevMesh, app application, durable string) *peer {
 		}
 		return err
 	})
+
 	page, err := url.Parse(in.URL(m.Hosts.Echo, "/bench/"))
 	if err != nil {
 		m.T.Fatal(err)
@@ -130,6 +135,7 @@ func startHAProxy(m *harness.DevMesh, app application) *peer {
 	m.T.Helper()
 	needsProgram(m.T, "haproxy", "Debian's haproxy")
 	dir := m.T.TempDir()
+
 	key, err := rsa.GenerateKey(rand.Reader, 2048)
 	if err != nil {
 		m.T.Fatal(err)
@@ -142,6 +148,7 @@ func startHAProxy(m *harness.DevMesh, app application) *peer {
 	if err := os.WriteFile(filepath.Join(dir, "key.pem"), text, 0o600); err != nil {
 		m.T.Fatal(err)
 	}
+
 	encode := base64.RawURLEncoding.EncodeToString
 	token := encode([]byte(`{"alg":"RS256","typ":"JWT"}`)) + "." +
 		encode([]byte(`{"sub":"ana","email":"ana@example.com","groups":["staff","finance"]}`))
@@ -150,6 +157,7 @@ func startHAProxy(m *harness.DevMesh, app application) *peer {
 	if err != nil {
 		m.T.Fatal(err)
 	}
+
 	harness.WriteFile(m.T, filepath.Join(dir, "ca.pem"), app.ca)
 	p := startPeer(m, "haproxy", dir, `global
   nbthread PROCESSORS
@@ -220,7 +228,8 @@ http {
 	return p
 }
 
-// startOAuth2Proxy signs in with a password, which needs no provider and gives the smallest cookie.
+// startOAuth2Proxy starts oauth2-proxy and signs in with a password, which needs no provider and gives the
+// smallest cookie.
 func startOAuth2Proxy(m *harness.DevMesh, app application) *peer {
 	m.T.Helper()
 	needsProgram(m.T, "oauth2-proxy", "conda-forge's oauth2-proxy")
@@ -232,6 +241,7 @@ func startOAuth2Proxy(m *harness.DevMesh, app application) *peer {
 	if err := os.WriteFile(filepath.Join(dir, "users"), fmt.Appendf(nil, "ana:%s\n", hash), 0o600); err != nil {
 		m.T.Fatal(err)
 	}
+
 	p := startPeer(m, "oauth2-proxy", dir, `http_address = "127.0.0.1:0"
 https_address = "ADDRESS"
 tls_cert_file = "DIR/tls.pem"
@@ -251,6 +261,7 @@ login_url = "http://127.0.0.1:0"
 redeem_url = "http://127.0.0.1:0"
 `, "oauth2-proxy", "--config")
 	p.onlyHTTP1, p.onlyPlain = true, true
+
 	form := "username=ana&password=" + password
 	c, err := p.dial(m.T)
 	if err != nil {
@@ -264,6 +275,7 @@ redeem_url = "http://127.0.0.1:0"
 		m.T.Fatal(err)
 	}
 	defer r.Body.Close()
+
 	if len(r.Cookies()) != 1 {
 		m.T.Fatalf("sign in at oauth2-proxy: status %d with %d cookies, want one", r.StatusCode, len(r.Cookies()))
 	}
@@ -271,7 +283,7 @@ redeem_url = "http://127.0.0.1:0"
 	return p
 }
 
-// startReverseProxy runs TestBareReverseProxy in a process of its own.
+// startReverseProxy runs TestBareReverseProxy in a separate process.
 func startReverseProxy(m *harness.DevMesh, app application) *peer {
 	m.T.Helper()
 	p := startPeer(m, "reverseproxy", m.T.TempDir(), "ADDRESS\nDIR/tls.pem\n"+app.plain,
@@ -280,12 +292,14 @@ func startReverseProxy(m *harness.DevMesh, app application) *peer {
 	return p
 }
 
-// TestBareReverseProxy is httputil.ReverseProxy, which uses its connections and buffers again, and checks
-// nothing. Its argument is a file with three lines: its address, its certificate, and the application.
+// TestBareReverseProxy is not a test, but the "reverseproxy" peer of TestPeers: an httputil.ReverseProxy
+// that reuses connections and buffers, and does no authentication. Its argument is a file with three lines:
+// its address, its certificate, and the application's address.
 func TestBareReverseProxy(t *testing.T) {
 	if os.Getenv("IAPMESH_PEERS") == "" || flag.NArg() != 1 {
-		t.Skip("only TestPeers runs it")
+		t.Skip("only TestPeers runs this helper process")
 	}
+
 	text, err := os.ReadFile(flag.Arg(0))
 	if err != nil {
 		t.Fatal(err)
@@ -297,6 +311,7 @@ func TestBareReverseProxy(t *testing.T) {
 		Transport:  &http.Transport{MaxIdleConnsPerHost: 512, DisableCompression: true},
 		BufferPool: &copyBuffers{sync.Pool{New: func() any { return new(copyBuffer) }}},
 	}}
+
 	ctx, stop := signal.NotifyContext(t.Context(), syscall.SIGTERM)
 	defer stop()
 	context.AfterFunc(ctx, func() { _ = server.Close() })
@@ -316,7 +331,8 @@ func (c *copyBuffers) Put(b []byte) { c.pool.Put((*copyBuffer)(b)) }
 // unusedCookie is as long as the cookies of the peers that verify one.
 var unusedCookie = "none=" + strings.Repeat("x", 500)
 
-// startPeer starts a proxy with the mesh's own certificate; its last argument is the configuration.
+// startPeer starts a proxy with the mesh's own certificate. It appends the path of the configuration file
+// to command.
 func startPeer(m *harness.DevMesh, name, dir, config string, command ...string) *peer {
 	m.T.Helper()
 	harness.WriteJoined(m.T, filepath.Join(dir, "tls.pem"), filepath.Join(m.Dir, "tls.pem"),
@@ -328,6 +344,7 @@ func startPeer(m *harness.DevMesh, name, dir, config string, command ...string) 
 	if err := os.WriteFile(file, []byte(config), 0o600); err != nil {
 		m.T.Fatal(err)
 	}
+
 	out := &harness.Output{}
 	cmd := exec.Command(command[0], append(command[1:], file)...)
 	cmd.Stdout, cmd.Stderr = out, out
@@ -336,8 +353,9 @@ func startPeer(m *harness.DevMesh, name, dir, config string, command ...string) 
 	}
 	m.T.Cleanup(func() {
 		_ = cmd.Process.Signal(syscall.SIGTERM)
-		_ = cmd.Wait() // it says that it was told to end
+		_ = cmd.Wait() // the error only reports the signal
 	})
+
 	harness.Eventually(m.T, harness.LoadWithin, name+" listens", func() error {
 		c, err := net.Dial("tcp", address)
 		if err != nil {

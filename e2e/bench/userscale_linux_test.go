@@ -26,8 +26,8 @@ const (
 	scaleRoutes    = 1000
 	scaleSCIMToken = "the-scim-token-of-the-benchmark-provider"
 
-	// The targets, for the largest number of users.
-	targetGrowth  = 2      // of a question about one user, from the smallest number
+	// Performance targets, which apply to the largest number of users.
+	targetGrowth  = 2      // factor by which a query about one user may slow down from the smallest size
 	targetStart   = 10_000 // ms
 	targetPage    = 1000   // ms
 	targetPreview = 2000   // ms
@@ -39,36 +39,36 @@ const (
 type userFigure struct {
 	name    string
 	value   float64
-	target  float64 // 0: none
-	perUser bool    // targetGrowth applies
+	target  float64 // 0 means no target
+	perUser bool    // whether targetGrowth applies instead of target
 }
 
-// TestUserScale measures a mesh for each number of users in IAPMESH_USERS, and fails if an answer is wrong or
-// a target is missed. See "Many users" in docs/performance.md.
+// TestUserScale measures a mesh for each number of users in IAPMESH_USERS, and fails if a result is wrong
+// or a target is missed. See "Many users" in docs/performance.md.
 //
 // The mesh has one control node, an aggregator and three proxies, and no audit records of these users. In
 // `make bench-users`, ROWS selects among renewals, queries, lists (the queries that read all users) and
-// failover; startup and memory are always measured. The failover adds two voters, waits until they are idle,
-// and kills the leader with SIGKILL.
+// failover; startup and memory are always measured. The failover adds two voters, waits until they are
+// idle, and kills the leader with SIGKILL.
 //
 // With 200,000 users, these targets are missed: the peak memory, the leader's startup, the slower device
 // pages, the console's previews, and the diff in which all users lose access. The memory after startup, the
-// failover, the /access page and the diff that concerns no user meet their targets.
+// failover, the /access page and the diff that affects no user meet their targets.
 func TestUserScale(t *testing.T) {
 	var sizes []int
 	for _, text := range strings.Fields(os.Getenv("IAPMESH_USERS")) {
 		n, err := strconv.Atoi(text)
 		if err != nil || n < 1000 {
-			t.Fatalf("USERS has %q: want numbers from 1000", text)
+			t.Fatalf("invalid size %q in USERS: want a number of at least 1000", text)
 		}
 		sizes = append(sizes, n)
 	}
 	if len(sizes) == 0 {
-		t.Skip("only make bench-users runs it")
+		t.Skip("make bench-users runs this test")
 	}
 	slices.Sort(sizes)
 	rows := must.Get(regexp.Compile(os.Getenv("IAPMESH_ROWS")))
-	t.Setenv("GOGC", "") // the nodes inherit it
+	t.Setenv("GOGC", "") // the nodes inherit this variable
 
 	var columns [][]userFigure
 	for _, users := range sizes {
@@ -126,14 +126,15 @@ func reportUserFigures(t *testing.T, sizes []int, columns [][]userFigure) {
 	t.Logf("\n%s", &text)
 }
 
-// userBench is a company whose users' sign-ins were seeded.
+// userBench is a company mesh whose store was seeded with one sign-in per user.
 type userBench struct {
 	*company
 	seeded  int
 	figures []userFigure
 }
 
-// scaleRoute varies the rules, because each kind divides the users in another way.
+// scaleRoute returns route i. Routes rotate through several kinds of rule, because each kind partitions the
+// users differently.
 func (c *company) scaleRoute(i int) string {
 	teams := fmt.Sprintf("{groups: [%s, %s, %s]}", seededTeam(i), seededTeam(i+1), seededTeam(i+2))
 	rules := []string{
@@ -162,7 +163,7 @@ func startUserBench(t *testing.T, users int) *userBench {
 	b.control.Start(harness.Binary(t))
 	b.IsHealthy()
 	b.prints(seededEmail(0), "get", "sessions", seededEmail(0))
-	harness.Eventually(t, harness.ReadyWithin, "the leader takes a deactivation", func() error { return b.deactivate(users - 1) })
+	harness.Eventually(t, harness.ReadyWithin, "the leader accepts a SCIM deactivation", func() error { return b.deactivate(users - 1) })
 
 	b.add(userFigure{name: "start of the leader, ms", target: targetStart, value: b.control.CPU().Seconds() * 1000})
 	b.memory("after its start", "VmRSS")
@@ -179,7 +180,7 @@ func (b *userBench) memory(when, field string) {
 		value: harness.ProcessStatus(b.T, b.control.Cmd.Process.Pid, field) * 1024 / 1e6})
 }
 
-// usedCPU is the CPU time of the control node and of all commands that have ended.
+// usedCPU returns the CPU time of the control node plus that of all commands that have exited.
 func (b *userBench) usedCPU() time.Duration {
 	var commands syscall.Rusage
 	if err := syscall.Getrusage(syscall.RUSAGE_CHILDREN, &commands); err != nil {
@@ -188,7 +189,7 @@ func (b *userBench) usedCPU() time.Duration {
 	return b.control.CPU() + time.Duration(commands.Utime.Nano()+commands.Stime.Nano())
 }
 
-// measure adds the median CPU time of some rounds.
+// measure runs do for several rounds, and reports the median CPU time as the figure f.
 func (b *userBench) measure(f userFigure, rounds int, do func(round int)) {
 	var times []float64
 	for round := range rounds {
@@ -228,7 +229,8 @@ func (b *userBench) deactivate(user int) error {
 	return nil
 }
 
-// askAboutOneUser blocks users first, because a block gives the status more to check.
+// askAboutOneUser measures the commands that concern a single user. It blocks users first, because blocks
+// give the status more to check.
 func (b *userBench) askAboutOneUser() {
 	const rounds, blocked, deactivated = 15, 100, 200
 	b.measure(userFigure{name: "revoke user EMAIL --block", perUser: true}, rounds, func(i int) {
@@ -253,7 +255,8 @@ func (b *userBench) askAboutOneUser() {
 func (b *userBench) hasNoSession(user int) {
 	b.T.Helper()
 	if _, err := b.Try("get", "sessions", seededEmail(user)); !strings.Contains(fmt.Sprint(err), "no session") {
-		b.T.Fatalf("the session of %s has not ended: %v", seededEmail(user), err)
+		b.T.Fatalf("get sessions %s: got error %v, want \"no session\" because the session has ended",
+			seededEmail(user), err)
 	}
 }
 
@@ -292,7 +295,7 @@ func (b *userBench) openPages(browser *http.Client) {
 	} {
 		b.measure(userFigure{name: "console " + page.path, target: targetPage}, 5, func(int) {
 			if body := b.bodyOf(browser.Get("https://" + companyConsole + page.path)); !strings.Contains(body, page.want) {
-				b.T.Fatalf("%s lacks %q:\n%s", page.path, page.want, harness.Tail(body, 30))
+				b.T.Fatalf("page %s does not contain %q:\n%s", page.path, page.want, harness.Tail(body, 30))
 			}
 		})
 	}
@@ -312,7 +315,8 @@ func (b *userBench) askAboutAllUsers(browser *http.Client) {
 			body := b.bodyOf(browser.PostForm("https://"+companyConsole+"/access/change", form))
 			loses := strings.Contains(body, "Who loses access")
 			if !strings.Contains(body, change.want) || loses != strings.HasPrefix(change.field, "deny") {
-				b.T.Fatalf("wrong preview, want %q:\n%s", change.want, harness.Tail(body, 30))
+				b.T.Fatalf("preview: want %q, and \"Who loses access\" only for a deny rule; got:\n%s",
+					change.want, harness.Tail(body, 30))
 			}
 		})
 

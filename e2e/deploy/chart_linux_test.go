@@ -20,7 +20,7 @@ tlsSecrets: [apps]
 `
 	createValues = chartValues + "create: {trustDomain: mesh.example.com}\n"
 
-	// All values of release 0.2.
+	// releasedValues sets every value that the chart of release 0.2 has.
 	releasedValues = chartValues + `
 imagePullSecrets: [registry]
 join: {secret: join, addresses: ["control.mesh.example.com:7443"]}
@@ -42,14 +42,15 @@ networkPolicy: {metricsFrom: [{namespaceSelector: {matchLabels: {name: monitorin
 `
 )
 
-const officeAddress = "10.1.0.100" // of users and the application
+const officeAddress = "10.1.0.100" // the address of the users and the application
 
 func chartExample(t *testing.T, after, language string) string {
 	t.Helper()
 	return readmeExample(t, chart, after, language)
 }
 
-// readmeExample returns the first block of a language that follows a text in the README of a directory.
+// readmeExample returns the first code block of the given language that follows the text after in a
+// directory's README.
 func readmeExample(t *testing.T, dir, after, language string) string {
 	t.Helper()
 	return pageExample(t, filepath.Join(dir, "README.md"), after, language)
@@ -62,12 +63,13 @@ func pageExample(t *testing.T, name, after, language string) string {
 	_, rest, _ = strings.Cut(rest, "```"+language+"\n")
 	block, _, found := strings.Cut(rest, "```")
 	if err != nil || !found {
-		t.Fatalf("%s has no %s after %q: %v", name, language, after, err)
+		t.Fatalf("%s has no %s block after %q (read error %v)", name, language, after, err)
 	}
 	return block
 }
 
-// TestChart gives the chart to a real API server. TestReleaseChartRuns runs its pods.
+// TestChart installs the Helm chart against a real API server, without running pods. TestReleaseChartRuns
+// runs the pods.
 func TestChart(t *testing.T) {
 	cluster := harness.StartKubeAPI(t)
 	run := func(name string, test func(*harness.KubeCluster)) {
@@ -76,6 +78,7 @@ func TestChart(t *testing.T) {
 			test(cluster.NewNamespace(t))
 		})
 	}
+
 	run("the Terraform module", kubernetesModuleCreatesOrJoins)
 	run("later edits with the Terraform module", kubernetesModuleHandlesLaterEdits)
 	run("upgrades of the Terraform module", kubernetesModuleUpgradesChart)
@@ -96,6 +99,7 @@ func TestChart(t *testing.T) {
 	run("wrong values of the Ingress controller", chartRefusesWrongIngressValues)
 	run("wrong values are refused", chartRefusesWrongValues)
 	run("as a subchart", chartWorksAsSubchart)
+
 	for name, program := range upgradedReleases() {
 		run("an upgrade from "+name, func(k *harness.KubeCluster) { chartUpgradesFrom(k, program(k.T), "iapj_") })
 		run("in sync after a server-side apply over "+name, func(k *harness.KubeCluster) {
@@ -105,6 +109,7 @@ func TestChart(t *testing.T) {
 			chartStaysInSync(k, program(k.T), "")
 		})
 	}
+
 	for _, form := range []struct {
 		name, values, workloads string
 		has                     []string
@@ -146,11 +151,11 @@ func TestChart(t *testing.T) {
 			k.Write("values.yaml", form.values)
 			manifest := k.Does("helm install mesh -o json -f values.yaml " + chart + " | jq -r .manifest")
 			if got := acceptedWorkloads(k); got != form.workloads {
-				k.T.Errorf("the release has %s, want %s", got, form.workloads)
+				k.T.Errorf("workloads = %s, want %s", got, form.workloads)
 			}
 			for _, text := range form.has {
 				if !strings.Contains(manifest, text) {
-					k.T.Errorf("the release lacks %q", text)
+					k.T.Errorf("the release's manifest does not contain %q", text)
 				}
 			}
 		})
@@ -163,12 +168,13 @@ func chartOffersTheEntrance(k *harness.KubeCluster) {
 	if notes := k.Does("helm install mesh -f values.yaml " + chart); !strings.Contains(notes, "does not see their addresses") {
 		k.T.Errorf("helm does not warn that the Service hides the addresses of sites: %s", notes)
 	}
+
 	got := k.Does(`kubectl get services,networkpolicies,configmaps -o json | jq -r '.items[] | .metadata.name as $name |
 		(.metadata.annotations["external-dns.kubernetes.io/hostname"] | values | "\($name) \(.)"),
 		(.spec.ingress[]? | select(.from == null).ports[].port | select(. == (443, 7443)) | "\($name) \(.)"),
 		(.data["node.yaml"] | values | select(test("entrance")))'`)
 	if want := "mesh apps.example.com,sites.example.com\nmesh 7443\nmesh 443\nmesh-aggregator 7443"; got != want {
-		k.T.Errorf("names and open ports:\n%s\nwant:\n%s", got, want)
+		k.T.Errorf("DNS names and open ports:\n%s\nwant:\n%s", got, want)
 	}
 }
 
@@ -176,29 +182,35 @@ func chartGivesProxiesAToken(k *harness.KubeCluster) {
 	k.Write("values.yaml", createValues+chartExample(k.T, "## kubectl", "yaml"))
 	k.Does("helm install mesh -f values.yaml " + chart + "; kubectl create token mesh-gateway >token")
 	acceptedWorkloads(k)
+
 	got := k.Does(`jq -r '.items[] | select(.spec.template.spec | .serviceAccountName == "mesh-gateway" or
 		any(.volumes[]?.projected.sources[]?.serviceAccountToken; . and (.audience | not))) | .metadata.name' all.json
 		jq -r '.items[] | select(.data["node.yaml"] // "" | test("kubernetes_tokens")) | .metadata.name' all.json`)
 	if got != "mesh\nmesh" {
-		k.T.Errorf("the token is in %q, want the proxies and their node.yaml", got)
+		k.T.Errorf("objects that refer to the Kubernetes token = %q, want only the proxies' StatefulSet and ConfigMap", got)
 	}
+
 	const as = "kubectl --as system:serviceaccount:$(kubectl get serviceaccount mesh-gateway " +
 		"-o jsonpath={.metadata.namespace}):mesh-gateway auth can-i "
 	k.Await("the account impersonates", as+"impersonate groups/iapmesh:okta/sre")
 	k.Does("! " + as + "impersonate groups/system:masters && ! " + as + "get secrets")
+
 	k.Does("helm upgrade mesh -f values.yaml --set-json 'kubernetesAccess.groups=[]' " + chart)
 	k.Await("no groups are not all groups", "! "+as+"impersonate groups/iapmesh:okta/sre")
 }
 
-// chartUpgradesFrom upgrades from the chart of a released program, whose Job stores keys with keyPrefix.
+// chartUpgradesFrom upgrades from the chart of an earlier release, whose Job stores keys that start with
+// keyPrefix.
 func chartUpgradesFrom(k *harness.KubeCluster, program, keyPrefix string) {
 	k.Write("values.yaml", releasedValues)
 	k.Does("helm install mesh -f values.yaml " + filepath.Join(program, "../../src", chart))
 	k.Does("helm upgrade mesh --reuse-values " + chart + "; helm upgrade mesh -f values.yaml " + chart)
 	if got := acceptedWorkloads(k); got != "mesh" {
-		k.T.Errorf("the release has %s", got)
+		k.T.Errorf("workloads after the upgrade = %s, want mesh", got)
 	}
-	// The values still name the old image, which must understand what the chart gives it.
+
+	// The values still name the old image, so the old binary must accept the new chart's arguments and
+	// configuration.
 	k.Write("values.yaml", controlValues+"create: {trustDomain: mesh.example.com}")
 	k.Does(asKubelet + "helm uninstall mesh; helm install mesh -f values.yaml " + chart +
 		"; PATH=" + filepath.Dir(program) + ":$PATH; job; secret iapmesh-join key | grep ^" + keyPrefix)
@@ -208,20 +220,23 @@ func kubernetesModuleCreatesOrJoins(k *harness.KubeCluster) {
 	appliesKubernetesModule(k, false)
 	k.Does(`sed -i '/trust_domain/d' main.tf`)
 	k.Refuses("terraform plan -no-color", "Set exactly one")
+
 	k.Write("join.txt", kubernetesModuleExample(k.T, 2))
 	plan := k.Does("sed -i '/tls_secrets/r join.txt' main.tf; terraform plan -no-color -out plan")
 	if !strings.Contains(plan, "name and namespace cannot change") {
 		k.T.Errorf("the plan does not warn about the new name: %s", plan)
 	}
+
 	k.Does(`terraform apply -no-color plan
 		kubectl get statefulset mesh-us -o yaml | grep control.mesh.example.com:7443`)
 	if got := acceptedWorkloads(k); got != "mesh-us" {
-		k.T.Errorf("the release has %s", got)
+		k.T.Errorf("workloads = %s, want mesh-us", got)
 	}
 }
 
-// acceptedWorkloads lists the StatefulSets and Jobs. The API server must accept their pods, which it checks
-// more strictly than templates, and iapmesh must accept their node.yaml. Each Job must have a deadline.
+// acceptedWorkloads returns the names of the release's StatefulSets and Jobs. It also checks that the API
+// server accepts their pods, which it validates more strictly than templates, that iapmesh accepts their
+// node.yaml, and that each Job has a deadline.
 func acceptedWorkloads(k *harness.KubeCluster) string {
 	k.T.Helper()
 	return k.Does(`kubectl get statefulsets,jobs,configmaps -o json >all.json
@@ -271,7 +286,8 @@ func chartRefusesWrongValues(k *harness.KubeCluster) {
 	k.Refuses("helm template mesh --set image=iapmesh,region=eu-west "+chart, "/tlsSecrets")
 }
 
-// chartCreatesOneMesh runs the Job's command with the Job's service account.
+// chartCreatesOneMesh runs the Job's command with the Job's service account, and checks that retries never
+// create a second mesh.
 func chartCreatesOneMesh(k *harness.KubeCluster) {
 	k.Write("values.yaml", createValues)
 	k.Does("helm install mesh -f values.yaml " + chart + `
@@ -279,6 +295,7 @@ func chartCreatesOneMesh(k *harness.KubeCluster) {
 		kubectl get configmap mesh -o json >config.json
 		jq -r .metadata.namespace config.json >account/namespace; jq -r '.data["node.yaml"]' config.json >node.yaml
 		kubectl get jobs -o json | jq -r '.items[0].spec.template.spec.containers[0].args[]' >args`)
+
 	job := func(disk string) string {
 		return "mkdir -p " + disk + "; KUBERNETES_SERVICE_HOST=" + harness.KubeAddress +
 			" KUBERNETES_SERVICE_PORT=6443 " +
@@ -291,7 +308,8 @@ func chartCreatesOneMesh(k *harness.KubeCluster) {
 		k.Refuses("kubectl --token=$(cat account/token) "+command, "forbidden")
 	}
 
-	// The first attempt cannot store all keys. The second goes on with the same mesh.
+	// A quota keeps the first attempt from storing all keys. The second attempt must continue with the same
+	// mesh.
 	k.Does("kubectl create quota two --hard=secrets=2; kubectl patch quota two --subresource=status " +
 		`-p '{"status": {"hard": {"secrets": "2"}, "used": {"secrets": "1"}}}'`)
 	k.Refuses(job("disk"), "exceeded quota")
@@ -311,14 +329,15 @@ func chartCreatesOneMesh(k *harness.KubeCluster) {
 	k.Refuses(job("lost"), "the Secret mesh-admin already exists")
 	k.Does(job("disk"))
 	if k.Does(secrets) != before {
-		k.T.Error("the Secrets have changed")
+		k.T.Error("rerunning the Job changed the Secrets, want them unchanged")
 	}
+
 	k.Does("kubectl delete secret mesh-created mesh-admin iapmesh-join mesh-aggregator-join")
 	k.Refuses(job("lost")+" --control-nodes="+harness.KubeAddress+":6443", "a node is already running at")
 	k.Refuses(`sed -i 's/addresses: \[/&"`+harness.KubeAddress+`:6443",/' node.yaml; `+job("lost"),
 		"a node is already running at")
 	if left := k.Does("ls lost; " + secrets); left != "" {
-		k.T.Errorf("a second mesh: %s", left)
+		k.T.Errorf("the refused Job left data or Secrets of a second mesh behind: %s", left)
 	}
 }
 
@@ -326,6 +345,7 @@ func chartUpgrades(k *harness.KubeCluster) {
 	const upgrade = "helm upgrade mesh -f values.yaml " + chart
 	k.Write("values.yaml", createValues)
 	k.Does("helm install mesh -f values.yaml --set image=misspelt,region=misspelt " + chart + "; " + upgrade)
+
 	for _, step := range []struct{ script, workloads string }{
 		{"kubectl get jobs -o yaml | grep registry.example.com/iapmesh", "mesh mesh-aggregator Job"},
 		{upgrade + " --set create.job=false", "mesh mesh-aggregator"},
@@ -337,9 +357,10 @@ func chartUpgrades(k *harness.KubeCluster) {
 	} {
 		k.Does(step.script)
 		if got := acceptedWorkloads(k); got != step.workloads {
-			k.T.Errorf("after %s, the release has %s, want %s", step.script, got, step.workloads)
+			k.T.Errorf("workloads after %s = %s, want %s", step.script, got, step.workloads)
 		}
 	}
+
 	k.Refuses(upgrade+" --set create.trustDomain=other.example.com", "cannot change")
 	k.Refuses(upgrade+" --set storage.size=20Gi", "Larger disks")
 	k.Refuses(upgrade+" --set replicas=1", "can lose its quorum")
@@ -349,7 +370,7 @@ func chartUpgrades(k *harness.KubeCluster) {
 	k.Does("helm uninstall mesh; kubectl get secret mesh-created iapmesh-join")
 }
 
-// kubernetesModuleExample returns an example of the module's README. The first is 1.
+// kubernetesModuleExample returns the nth example in the module's README, counting from 1.
 func kubernetesModuleExample(t *testing.T, n int) string {
 	t.Helper()
 	page, err := os.ReadFile("../deploy/terraform/modules/kubernetes/README.md")
@@ -367,6 +388,7 @@ func initKubernetesModule(k *harness.KubeCluster, wait bool) {
 	if _, err := exec.LookPath("terraform"); err != nil {
 		harness.Lacks(k.T, "terraform")
 	}
+
 	namespace := k.Does("kubectl config view -o jsonpath='{.contexts[0].context.namespace}'")
 	k.Write("main.tf", strings.NewReplacer("~/.kube/config", k.Dir+"/kubeconfig", `"iapmesh"`,
 		`"`+namespace+`"`,
@@ -385,9 +407,9 @@ func appliesKubernetesModule(k *harness.KubeCluster, wait bool) {
 
 	out := k.Does("terraform apply -no-color -auto-approve; terraform plan -no-color -detailed-exitcode")
 	if strings.Contains(out, "Warning: Check block") {
-		k.T.Errorf("a new release causes a warning: %s", out)
+		k.T.Errorf("terraform warns about a new release, want no warning: %s", out)
 	}
 	if got := acceptedWorkloads(k); got != "mesh mesh-aggregator Job" {
-		k.T.Errorf("the release has %s", got)
+		k.T.Errorf("workloads = %s, want mesh mesh-aggregator Job", got)
 	}
 }

@@ -17,20 +17,21 @@ func chartWorksAsSubchart(k *harness.KubeCluster) {
 
 	k.Does("helm install mesh ./platform")
 	if got := acceptedWorkloads(k); got != "mesh mesh-aggregator Job" {
-		k.T.Errorf("the release has %s", got)
+		k.T.Errorf("workloads = %s, want mesh mesh-aggregator Job", got)
 	}
 
 	const disabled = "helm template mesh ./platform --set iapmesh.enabled=false"
 	if got := k.Does(disabled); got != "" {
-		k.T.Errorf("the disabled subchart renders:\n%s", got)
+		k.T.Errorf("the disabled subchart renders objects, want none:\n%s", got)
 	}
 
 	k.Write("platform/Chart.yaml", parent+strings.Replace(dependency, ", condition: iapmesh.enabled", "", 1))
 	k.Refuses(disabled, "condition: iapmesh.enabled")
 }
 
-// chartStaysInSync upgrades from a released program's chart as Argo CD does: it renders without lookups, and
-// applies the result with kubectl and these flags.
+// chartStaysInSync upgrades from an earlier release's chart as Argo CD does: it renders without lookups,
+// and applies the result with kubectl and the given flags. Afterwards, the live objects must not differ
+// from the rendered ones.
 func chartStaysInSync(k *harness.KubeCluster, program, flags string) {
 	// The Job is a hook, which Argo CD does not compare.
 	const render = "helm template mesh -f values.yaml --set create.job=false "
@@ -46,6 +47,6 @@ func chartStaysInSync(k *harness.KubeCluster, program, flags string) {
 		.spec.volumeClaimTemplates[] | .spec.volumeMode //= "Filesystem" | .status.phase //= "Pending"'`
 	desired := k.Does("kubectl create --dry-run=client -f desired.yaml" + claims)
 	if live := k.Does("kubectl get statefulset mesh" + claims); live != desired || live == "" {
-		k.T.Errorf("the live claim is %s, but the chart renders %s", live, desired)
+		k.T.Errorf("live volume claim template = %s, want the rendered %s", live, desired)
 	}
 }

@@ -6,10 +6,11 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// asKubelet begins a script that uses the functions of testdata/kubernetes/pods.sh.
+// asKubelet is a script prelude that loads the functions of testdata/kubernetes/pods.sh, which stand in for
+// the kubelet.
 const asKubelet = ". ./pods.sh; export IAPMESH_PROFILE=$PWD/admin.json\n"
 
-// Control nodes need no certificate, and the Job's key is for proxies all the same.
+// controlValues runs only control nodes, which need no certificate. The Job's key admits proxies anyway.
 const controlValues = `
 image: iapmesh
 region: eu-west
@@ -17,7 +18,8 @@ roles: [control]
 replicas: 3
 `
 
-// chartAdmitsOnlyItsPods lets nodes join with the Job's keys and tokens of the real API server.
+// chartAdmitsOnlyItsPods joins nodes with the Job's keys and with tokens from the real API server, and
+// checks that other tokens are refused.
 func chartAdmitsOnlyItsPods(k *harness.KubeCluster) {
 	k.Write("values.yaml", controlValues+"create: {trustDomain: mesh.example.com, leaveAfter: 10m}")
 	log := k.Does(asKubelet + "helm install mesh -f values.yaml " + chart + ` >&2
@@ -26,8 +28,10 @@ func chartAdmitsOnlyItsPods(k *harness.KubeCluster) {
 			"127.0.1.4 mesh-aggregator-0.mesh-aggregator-nodes.$namespace.svc" >>/etc/hosts
 		job`)
 	if !strings.Contains(log, "admit only pods in this cluster") || !strings.Contains(log, "signing keys") {
-		k.T.Errorf("the Job does not say what its keys demand: %s", log)
+		k.T.Errorf("the Job's log does not say that its keys admit only this cluster's pods, or does not mention the signing keys: %s",
+			log)
 	}
+
 	starts := func(pod, address string) {
 		k.T.Helper()
 		k.Does(asKubelet + "pod " + pod + " " + address + " >" + pod + ".log 2>&1 </dev/null & echo $! >>pids")
@@ -36,9 +40,10 @@ func chartAdmitsOnlyItsPods(k *harness.KubeCluster) {
 	k.T.Cleanup(func() {
 		logs, _ := k.Try("kill -KILL $(cat pids); tail -n 10 *.log")
 		if k.T.Failed() {
-			k.T.Log(logs)
+			k.T.Logf("pod logs:\n%s", logs)
 		}
 	})
+
 	starts("mesh-0", "127.0.1.1")
 	k.Does(asKubelet + `iapmesh describe key bootstrap >bootstrap; iapmesh describe key bootstrap-aggregator >aggregator
 		[ "$(grep -lE 'proxies leave .*10' bootstrap aggregator)" = bootstrap ]`)
@@ -62,6 +67,7 @@ func chartAdmitsOnlyItsPods(k *harness.KubeCluster) {
 	if nodes := k.Does(asKubelet + "iapmesh status -o json | jq '.nodes | length'"); nodes != "2" {
 		k.T.Errorf("the mesh has %s nodes, want 2", nodes)
 	}
+
 	k.Does(asKubelet + "project mesh-1")
 	starts("mesh-1", "127.0.1.2")
 
@@ -74,37 +80,41 @@ func chartAdmitsOnlyItsPods(k *harness.KubeCluster) {
 	// A second release finds the audience in the Secret.
 	got := k.Does("helm install edge --dry-run=server --set image=iapmesh,region=eu-west,roles={proxy},acme.enabled=true " + chart)
 	if !strings.Contains(got, `audience: "iapmesh:join:bootstrap@mesh.example.com"`) {
-		k.T.Errorf("the pods of a second release get no token:\n%s", got)
+		k.T.Errorf("the manifest of a second release has no token with the bootstrap key's audience:\n%s", got)
 	}
 }
 
 // chartSaysThatKeysNeedNoToken runs the Job in a cluster whose tokens it cannot verify.
 func chartSaysThatKeysNeedNoToken(k *harness.KubeCluster) {
 	k.Write("values.yaml", controlValues+"create: {trustDomain: mesh.example.com}")
-	// The API server of this machine also accepts static tokens, which are no JWTs.
+	// This API server also accepts static tokens, which are not JWTs.
 	const job = asKubelet + `kubectl() {
 			if [ "$*" = "create token mesh-create" ]; then sed -n 's/.*token: "\(.*\)".*/\1/p' kubeconfig; else command kubectl "$@"; fi
 		}
 		job`
 	const upgrade = "helm upgrade --install mesh -f values.yaml " + chart
+
 	never := k.Does("helm template mesh -f values.yaml --set create.token=never " + chart)
 	if strings.Contains(never, "_ACCOUNTS") || strings.Contains(never, "serviceAccountToken:") {
-		k.T.Errorf("with create.token: never, the release uses tokens:\n%s", never)
+		k.T.Errorf("with create.token=never, the manifest still uses service account tokens, want none:\n%s", never)
 	}
+
 	k.Does(upgrade + " --set create.token=always")
 	k.Refuses(job, "No mesh was created")
 	k.Does(upgrade)
 	const why = "not a signed JWT"
 	if log := k.Does(job); !strings.Contains(log, "Anyone who copies these keys can join") ||
 		!strings.Contains(log, why) {
-		k.T.Errorf("the Job does not say that its keys need no token: %s", log)
+		k.T.Errorf("the Job's log does not warn that its keys need no token, and why: %s", log)
 	}
+
 	k.Does(asKubelet + "secret iapmesh-join key | grep ^iapk_; secret mesh-aggregator-join key | grep ^iapk_")
 	if notes := k.Does(upgrade + " --set serviceAccountName=iapmesh"); !strings.Contains(notes, why) {
-		k.T.Errorf("helm does not say that the keys need no token: %s", notes)
+		k.T.Errorf("helm's notes do not explain why the keys need no token: %s", notes)
 	}
+
 	k.Does(`kubectl patch secret iapmesh-join -p '{"data": {"no_token": null}}'`)
 	if notes := k.Does(upgrade + " --set create.token=always"); !strings.Contains(notes, "Its key demands no token.") {
-		k.T.Errorf("helm does not say it of a key that 0.3 has stored: %s", notes)
+		k.T.Errorf("for a key stored by 0.3, helm's notes do not say that it needs no token: %s", notes)
 	}
 }

@@ -31,7 +31,7 @@ podService: {<<: *balancer, enabled: true}
 nodesDomain: eu.example.com
 `
 
-// The Prometheus Operator's definition, without its schema.
+// podMonitorDefinition is the Prometheus Operator's PodMonitor CRD, without its schema.
 const podMonitorDefinition = `---
 {apiVersion: apiextensions.k8s.io/v1, kind: CustomResourceDefinition,
  metadata: {name: podmonitors.monitoring.coreos.com},
@@ -43,12 +43,13 @@ func chartTakesTheUsualValues(k *harness.KubeCluster) {
 	k.Write("definition.yaml", podMonitorDefinition)
 	k.Write("values.yaml", createValues+usualValues+chartExample(k.T, "**OpenShift**", "yaml")+
 		chartExample(k.T, "**Prometheus**", "yaml"))
-	// The nulls must also hold in an upgrade that is not given them again.
+	// Null values must survive an upgrade that does not repeat them.
 	k.Does(`kubectl create -f definition.yaml; kubectl wait --for=condition=Established -f definition.yaml
 		helm install mesh -f values.yaml ` + chart + "; helm upgrade mesh --reuse-values " + chart)
 	if got := acceptedWorkloads(k); got != "mesh mesh-aggregator Job" {
-		k.T.Errorf("the release has %s", got)
+		k.T.Errorf("workloads = %s, want mesh mesh-aggregator Job", got)
 	}
+
 	k.Does("helm get manifest mesh | kubectl get -f - -o json >release.json")
 	const (
 		pods      = ".spec.template | values | "
@@ -56,7 +57,7 @@ func chartTakesTheUsualValues(k *harness.KubeCluster) {
 		nodes     = `select(.kind == "StatefulSet") | `
 		monitor   = `select(.kind == "PodMonitor") | `
 	)
-	for filter, want := range map[string]string{ // the different values in all objects
+	for filter, want := range map[string]string{ // Each jq filter must yield exactly these distinct values across all objects.
 		`.metadata.labels.team`: `["edge"]`,
 		pods + `.metadata | [.labels.team, .labels["azure.workload.identity/use"], ` +
 			`.annotations["example.com/note"]]`: `[["edge","true","1"]]`,
@@ -81,13 +82,13 @@ func chartTakesTheUsualValues(k *harness.KubeCluster) {
 			`[["prometheus","mesh","mesh-aggregator","ops","iapmesh"]]`,
 	} {
 		if got := k.Does("jq -c '[.items[] | " + filter + "] | unique' release.json"); got != want {
-			k.T.Errorf("%s: %s, want %s", filter, got, want)
+			k.T.Errorf("jq filter %s = %s, want %s", filter, got, want)
 		}
 	}
 }
 
-// TestReleaseChartRecoversAProfile runs the runbook. Its pods have ids as OpenShift gives them, and reach
-// each other through their own Services.
+// TestReleaseChartRecoversAProfile follows the runbook for a lost profile. The pods run with user IDs like
+// those that OpenShift assigns, and reach each other through their per-pod Services.
 func TestReleaseChartRecoversAProfile(t *testing.T) {
 	t.Parallel()
 	k := harness.StartKubernetes(t)
@@ -98,7 +99,7 @@ podService: {enabled: true, type: ClusterIP}
 nodesDomain: pods.example.com
 podSecurityContext: {runAsUser: 1000680000, runAsGroup: 0, fsGroup: 1000680000}
 `)
-	// A Job whose pod cannot start ends, and the next upgrade starts another.
+	// A Job whose pod cannot start fails at its deadline, and the next upgrade starts a new Job.
 	k.Does("helm install mesh -f values.yaml --set create.activeDeadlineSeconds=5,nodeSelector.pool=none " +
 		chart + `
 		kubectl wait jobs --all --timeout 5m --for=jsonpath='{.status.conditions[0].reason}'=DeadlineExceeded`)
@@ -109,6 +110,7 @@ podSecurityContext: {runAsUser: 1000680000, runAsGroup: 0, fsGroup: 1000680000}
 	k.Refuses(`script -qec "kubectl exec -it mesh-0 -- iapmesh admin recover ana `+
 		`--config /etc/iapmesh/node.yaml --profile-out -" /dev/null`, "on a terminal")
 	k.Does(runbook)
+
 	k.Await("the new owner sees a sound mesh",
 		"iapmesh status --profile ./ana.json | grep '3 of 3 control nodes vote'")
 	k.Does("iapmesh get admins --profile ./ana.json | grep -E 'admin +revoked'")
@@ -116,6 +118,6 @@ podSecurityContext: {runAsUser: 1000680000, runAsGroup: 0, fsGroup: 1000680000}
 		"iapmesh audit query --kind admin --profile ./ana.json | grep admin.recover")
 	k.Refuses("kubectl get secret mesh-admin", "not found")
 	if status := k.Does("iapmesh status --profile ./ana.json"); strings.Contains(status, "gossip") {
-		t.Errorf("gossip does not pass the Services: %s", status)
+		t.Errorf("status mentions gossip, want gossip to work through the pods' Services without warnings: %s", status)
 	}
 }

@@ -20,7 +20,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 )
 
-// inOwnFolders stands for the program of the package, and keeps /etc and /var/lib of this machine out of it.
+// inOwnFolders is a wrapper script that stands in for the packaged binary. It redirects setup to $HOME, so
+// that this machine's /etc and /var/lib stay untouched.
 const inOwnFolders = `#!/bin/sh
 case "$*" in
 "setup --open"*) exec "$PROGRAM" "$@" --config-dir "$HOME/etc" ;;
@@ -29,7 +30,7 @@ esac
 exec "$PROGRAM" "$@"
 `
 
-// ownSettings are added to each node.yaml. They make the test short.
+// ownSettings is appended to each node.yaml to speed up the test.
 const ownSettings = "# mine\nstop_delay: 0s\ncontrol: {promote_after: 1s}\naudit: {segment_bytes: 1048576}\n"
 
 // guideSection returns the text below a second-level heading of a page in docs/, and its shell blocks.
@@ -44,15 +45,15 @@ func guideSection(t *testing.T, page, heading string, blockCount int) (text stri
 		blocks = append(blocks, m[1])
 	}
 	if len(blocks) != blockCount {
-		t.Fatalf("%s, %q: %d shell blocks, expected %d", page, heading, len(blocks), blockCount)
+		t.Fatalf("%s, section %q has %d shell blocks, want %d", page, heading, len(blocks), blockCount)
 	}
 	return text, blocks
 }
 
-// guideMachine is a host on which a newcomer types commands. The test stands in for apt and systemd:
-// TestReleaseInstallsPackage has the real ones.
+// guideMachine is a host on which a new user types the guide's commands. The test stands in for apt and
+// systemd; TestReleaseInstallsPackage uses the real ones.
 type guideMachine struct {
-	*newcomer
+	*installGuideUser
 	name, address string
 	host          *hosts.Host
 	home          string // also the working directory, so that machines share no files
@@ -120,12 +121,13 @@ func (m *guideMachine) startsService() {
 	m.service = m.terminal("iapmesh check" + config + "; exec iapmesh run" + config)
 }
 
-// follows runs a block of a guide and returns its output. Only setup may prompt, and only for the answers.
+// follows runs a shell block from a guide and returns its output. Only setup may prompt, and only with the
+// given prompts.
 func (m *guideMachine) follows(block string, answers ...harness.Exchange) (shown string) {
 	m.t.Helper()
 	commands := strings.Split(strings.TrimSpace(block), "\n")
 	if len(commands) > 3 || strings.ContainsAny(block, ";&|") {
-		m.t.Errorf("expected at most three commands in a step:\n%s", block)
+		m.t.Errorf("a guide step must have at most three commands, without ; & or |:\n%s", block)
 	}
 
 	for _, line := range commands {
@@ -143,7 +145,7 @@ func (m *guideMachine) follows(block string, answers ...harness.Exchange) (shown
 			term.Answers(answers...)
 			shown += term.Ends(0)
 		case strings.HasPrefix(line, "iapmesh "):
-			shown += m.terminal(line + " --timeout 1m").Ends(0) // for a busy machine
+			shown += m.terminal(line + " --timeout 1m").Ends(0) // a longer timeout, for busy machines
 		default:
 			shown += m.terminal(line).Ends(0)
 		}
@@ -157,6 +159,7 @@ func runHosts(t *testing.T, addresses ...string) *hosts.Network {
 	for _, address := range addresses {
 		places = append(places, hosts.Place{Name: address, Region: "eu", Address: netip.MustParseAddr(address)})
 	}
+
 	network, err := hosts.New(places...)
 	if fault.Is(err, fault.Unavailable) {
 		harness.Lacks(t, "root and /dev/net/tun, for hosts of their own: "+err.Error())
@@ -164,12 +167,13 @@ func runHosts(t *testing.T, addresses ...string) *hosts.Network {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	ctx, stop := context.WithCancel(context.WithoutCancel(t.Context()))
-	carried := make(chan error, 1)
-	go func() { carried <- network.Run(ctx) }()
+	networkDone := make(chan error, 1)
+	go func() { networkDone <- network.Run(ctx) }()
 	t.Cleanup(func() {
 		stop()
-		<-carried
+		<-networkDone
 	})
 	return network
 }

@@ -33,8 +33,8 @@ func TestIngressController(t *testing.T) {
 		"manual-edit": manualEditsAreReverted,
 		"owner":       controllerRefusesOwnerRole,
 		"old-mesh":    controllerExplainsOldMesh,
-		"other-tools": otherToolsDoNotCloseIngresses,
-		"provider":    addedProviderNamesIngresses,
+		"other-tools": foreignAnnotationsDoNotBlockIngresses,
+		"provider":    addingProviderListsAffectedIngresses,
 		"suspended":   suspendedZoneKeepsAddresses,
 	}
 	sequential := []struct {
@@ -69,7 +69,7 @@ func TestIngressController(t *testing.T) {
 	refusals := f.runAsOwner("query", "audit", "--user", "service/ingress", "--decision", "deny", "-o", "json")
 	for line := range strings.Lines(refusals) {
 		if !strings.Contains(line, "ConfigService/Apply") || strings.Contains(line, "route/publish.") {
-			t.Errorf("normal use is recorded as a refusal: %s", line)
+			t.Errorf("unexpected denial in the audit log, want only refused Apply calls of the invalid scenarios: %s", line)
 		}
 	}
 
@@ -82,7 +82,7 @@ func TestIngressController(t *testing.T) {
 
 func ingressIsPublished(f ingressFixture) {
 	f.publish(testIngress{name: "app"}, testIngress{name: "sso", route: allowStaff, spec: "tls: [{secretName: sso}]"})
-	f.expectResponse("app", http.StatusOK) // without waiting: the status says that the route is in force
+	f.expectResponse("app", http.StatusOK) // no waiting: the Ingress status already says that the route is in force
 	f.expectResponse("sso", http.StatusForbidden)
 	f.awaitEvent("app", "Normal Published", "")
 	f.awaitEvent("sso", "Normal TLSIgnored", "")
@@ -125,13 +125,13 @@ func controllerHasLeastPrivilege(f ingressFixture) {
 }
 
 func invalidEditFailsClosed(f ingressFixture) {
-	edits := map[string]testIngress{ // by what the Event must mention
+	edits := map[string]testIngress{ // keyed by the text that the Event must mention
 		"alow":                        {name: "typo", route: "alow: []"},
 		"Exact":                       {name: "exact", pathType: "Exact"},
 		"nginx.ingress.kubernetes.io": {name: "nginx", annotation: "nginx.ingress.kubernetes.io/auth-type: basic"},
 		"anyone":                      {name: "public", route: "allow: [{anyone: true}]"},
 		"elsewhere.localhost":         {name: "moved", host: "elsewhere.localhost"},
-		"other":                       {name: "backend", service: "other"}, // the Service is deleted
+		"other":                       {name: "backend", service: "other"}, // the test deletes this Service
 	}
 	var valid []testIngress
 	for _, in := range edits {
@@ -261,7 +261,7 @@ func undeletableRouteDeniesEveryone(f ingressFixture) {
 	f.awaitResponse("released", http.StatusNotFound)
 }
 
-// manualRoute returns a route that a person wrote. The Zone would let the controller change it.
+// manualRoute returns a hand-written route, in a Zone that would let the controller change it.
 func (f ingressFixture) manualRoute(name, label string) string {
 	return fmt.Sprintf(`{kind: Route, name: %s, zone: %s, hosts: [%s], %s,
   upstreams: [{url: "http://web.%[2]s.svc.cluster.local.:%[5]d", region: eu}]}`, name, f.team, f.host(label), allowReader, f.port)
@@ -287,10 +287,10 @@ func foreignObjectsAreUntouched(f ingressFixture) {
 	}
 
 	if got := f.routes(""); len(got) != 3 || !maps.Equal(got, routes) {
-		f.t.Errorf("got the routes %v, want these three: %v", got, routes)
+		f.t.Errorf("routes = %v, want these three unchanged: %v", got, routes)
 	}
 	if got := f.events("theirs"); !slices.Equal(got, events) {
-		f.t.Errorf("another class's Ingress has the Events %q, want %q", got, events)
+		f.t.Errorf("Events of the other class's Ingress = %q, want them unchanged: %q", got, events)
 	}
 	must.Do(f.t, f.checkAddress("theirs", balancerAddress))
 }
@@ -304,7 +304,7 @@ func manualEditsAreReverted(f ingressFixture) {
 	f.awaitResponse("edited", http.StatusForbidden)
 	f.awaitResponse("deleted", http.StatusOK)
 
-	f.t.Log("a forbid is the emergency stop")
+	f.t.Log("a forbid policy works as an emergency stop")
 	f.applyAsOwner(fmt.Sprintf(`{kind: Policy, name: stop, cedar: '@id("stop") forbid (principal, action, resource in Zone::%q);'}`, f.team))
 	f.publish(testIngress{name: "later"})
 	f.expectResponse("deleted", http.StatusForbidden)
@@ -324,7 +324,7 @@ func controllerRefusesOwnerRole(f ingressFixture) {
 
 	f.expectRefusalToSync("as an owner")
 	if all := f.runAsOwner("get", "all"); strings.Contains(all, ".k8s.") {
-		f.t.Errorf("the controller wrote a route as an owner:\n%s", all)
+		f.t.Errorf("the controller wrote a route although it has the owner role, want none:\n%s", all)
 	}
 }
 
@@ -338,7 +338,8 @@ func controllerExplainsOldMesh(f ingressFixture) {
 	}
 }
 
-// expectRefusalToSync runs another controller, with its own class, which must stay unready for a reason.
+// expectRefusalToSync runs another controller with its own class, and checks that it stays unready for the
+// given reason.
 func (f ingressFixture) expectRefusalToSync(reason string) {
 	f.t.Helper()
 	f.put(testIngress{name: "app", class: f.team})

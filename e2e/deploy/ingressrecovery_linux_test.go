@@ -93,7 +93,7 @@ func downtimeLosesNothing(f ingressFixture) {
 		p.stop(t)
 	}
 	if got := f.routes(""); !maps.Equal(got, routes) {
-		t.Errorf("got the routes %v, want %v", got, routes)
+		t.Errorf("routes after the incomplete lists = %v, want them unchanged: %v", got, routes)
 	}
 
 	t.Log("the controller catches up")
@@ -121,7 +121,7 @@ func controllerReplacesRevokedSession(f ingressFixture) {
 	f.publish(testIngress{name: "app"})
 	f.expectResponse("app", http.StatusOK)
 	if f.controller.api.tokens.Load() == tokens {
-		f.t.Error("the controller did not request a new token")
+		f.t.Error("the controller did not request a new token after its session was revoked")
 	}
 }
 
@@ -153,7 +153,7 @@ func controllerRepairsRestoredMesh(f ingressFixture) {
 
 	f.t.Log("the mesh refuses the controller until the restore is confirmed")
 	f.runAsOwner("restore", "snapshot", "mesh.snapshot")
-	f.routeOf("deleted") // is back
+	f.routeOf("deleted") // fails unless the restore brought the route back
 	f.put(testIngress{name: "pending"})
 	f.awaitEvent("pending", "Warning NotSynced", "")
 	f.controller.awaitUnready(f.t, "")
@@ -203,7 +203,7 @@ func TestReleaseIngressControllerTimers(t *testing.T) {
 	harness.NeedsReleaseTools(t)
 	t.Parallel()
 	f := startIngressFixture(t, []string{"shop"}, "web")
-	const life = 80 * time.Second // a periodic sync falls into the last third
+	const life = 80 * time.Second // chosen so that a periodic sync falls in the last third of the session
 	c := f.newController("--console-address", f.shortenSessions(life))
 	f.controller = c
 	c.start(t)
@@ -216,7 +216,7 @@ func TestReleaseIngressControllerTimers(t *testing.T) {
 	f.expectNoWrites(func() {
 		harness.Eventually(t, 3*time.Minute, "a sync follows the session's expiry", func() error {
 			if status, why := c.get(t, "/readyz"); status != http.StatusOK {
-				t.Fatalf("/readyz: %d %s", status, why)
+				t.Fatalf("/readyz of the idle controller = %d %s, want 200", status, why)
 			}
 			if last := time.Unix(int64(c.metric(t, lastSyncMetric)), 0); !last.After(expiry) {
 				return fmt.Errorf("the last sync was at %v, and the session ends at %v", last, expiry)

@@ -10,12 +10,14 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// A leader of 0.3 would ignore the rule, and admit whoever has the key.
+// A 0.3 node must not lead a mesh that has a token-bound key: it would ignore the key's token rule and
+// admit any node that has the key.
 func TestOldNodeCannotLeadWithTokenBoundKey(t *testing.T) {
 	t.Parallel()
 	old := harness.Release03(t)
 	rule := []string{"--issuer", "https://oidc.example.com", "--claim", "sub=pod"}
 	issue := append([]string{"key", "issue", "--name", "pods", "--grant", "proxy"}, rule...)
+
 	refusesToStart := func(m *harness.MixedMesh, n *harness.MixedNode) {
 		t.Helper()
 		n.Stop()
@@ -26,10 +28,11 @@ func TestOldNodeCannotLeadWithTokenBoundKey(t *testing.T) {
 	admin := m.By(harness.Binary(t))
 	harness.Says(admin, true, "the leader's version does not support --issuer", issue...)
 	if keys := admin.Run("get", "keys", "--all"); strings.Contains(keys, "pods") {
-		t.Errorf("it has issued a key:\n%s", keys)
+		t.Errorf("the 0.3 leader issued the key \"pods\", want no such key:\n%s", keys)
 	}
+
 	n.Restart(harness.Binary(t))
-	harness.Says(admin, false, "iapj_", issue...) // once the node has reported its features
+	harness.Says(admin, false, "iapj_", issue...) // succeeds once the upgraded node has reported its features
 	refusesToStart(m, n)
 
 	refusesToStart(harness.StartControlNode(t, harness.Binary(t), append(rule, harness.JoinableBy("0.3"))...))
@@ -44,32 +47,36 @@ func TestTerraformManagesTokenBoundKey(t *testing.T) {
 	harness.WriteFile(t, filepath.Join(tf.dir, "provider.tf"),
 		"terraform {\n  required_providers {\n    iapmesh = { source = \"iapmesh/iapmesh\" }\n  }\n}\n")
 	example := tf.addExamples("resource-token.tf")[0]
-	keyInForce := func() string {
+
+	activeKeyID := func() string {
 		t.Helper()
 		text, err := tf.try("output", "-raw", "join_key")
 		key, errKey := keyring.ParseSecret(text)
 		if err != nil || errKey != nil || !key.IsPublic() {
-			t.Fatalf("the output %q: %v, %v", text, err, errKey)
+			t.Fatalf("terraform output join_key = %q (command error %v, parse error %v), want a public key", text, err, errKey)
 		}
 		got := strings.Join(strings.Fields(admin.Run("describe", "key", key.ID())), " ")
 		if !strings.Contains(got, "state active") || !strings.Contains(got, "sub=system:serviceaccount:mesh:iapmesh") {
-			t.Errorf("the key in the state: %s", got)
+			t.Errorf("description of the key in the Terraform state = %s, want an active key bound to the service account mesh:iapmesh",
+				got)
 		}
 		return key.ID()
 	}
+
 	tf.run("init")
 	harness.ReplaceInFile(t, example, `"https://oidc.example.com"`, `""`)
 	tf.refuses("plan", "must be an https URL")
 	harness.ReplaceInFile(t, example, `""`, `"https://oidc.example.com"`)
+
 	tf.run("apply -auto-approve", "1 added", "iapmesh:join:pods@mesh.test")
-	first := keyInForce()
+	first := activeKeyID()
 
 	admin.Run("key", "rotate", "pods")
 	tf.run("plan -detailed-exitcode", "No changes", "was rotated outside Terraform")
 	harness.ReplaceInFile(t, example, "key_wo_version = 1", "key_wo_version = 2")
 	tf.run("apply -auto-approve", "0 added, 1 changed")
-	if keyInForce() == first {
-		t.Error("the key is the same")
+	if activeKeyID() == first {
+		t.Error("the key ID did not change after key_wo_version was increased, want a new key")
 	}
 
 	if err := os.Remove(filepath.Join(tf.dir, "terraform.tfstate")); err != nil {

@@ -14,7 +14,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/platformtest"
 )
 
-// configBlock returns an iapmesh_config whose address is its name.
+// configBlock returns an iapmesh_config block that uses name both as its Terraform label and as its name
+// attribute.
 func configBlock(name string, documents ...string) string {
 	return block("config", name, fmt.Sprintf("name = %q", name),
 		"documents = [\n"+strings.Join(documents, ",\n")+"\n]")
@@ -33,7 +34,7 @@ func forbidDocument(route string) string {
 
 func serviceDocument(name string) string { return fmt.Sprintf(`{ kind = "Service", name = %q }`, name) }
 
-// newConfigMesh is newListMesh for tests that run many commands.
+// newConfigMesh is like newListMesh, but makes Terraform start faster, for tests that run many commands.
 func newConfigMesh(t *testing.T, program string) listMesh {
 	t.Helper()
 	m := newListMesh(t, program)
@@ -41,19 +42,19 @@ func newConfigMesh(t *testing.T, program string) listMesh {
 	return m
 }
 
-// has checks which resources the mesh has besides its Settings.
-func (m listMesh) has(want ...string) {
+// requireResources checks that the mesh has exactly the wanted resources, apart from its Settings.
+func (m listMesh) requireResources(want ...string) {
 	m.T.Helper()
 	got := strings.Fields(strings.ToLower(m.Run("get", "all", "-o", "name")))
 	got = slices.DeleteFunc(got, func(name string) bool { return name == "settings/mesh" })
 	slices.Sort(got)
 	slices.Sort(want)
 	if !slices.Equal(got, want) {
-		m.T.Fatalf("the mesh has %v, want %v", got, want)
+		m.T.Fatalf("resources in the mesh = %v, want %v", got, want)
 	}
 }
 
-// commitsOf counts the changes to the configuration that steps make.
+// commitsOf returns the number of configuration commits that are made while steps runs.
 func commitsOf(c *harness.CommandLine, steps func()) int {
 	c.T.Helper()
 	count := func() int { return len(regexp.MustCompile(`(?m)^\d+\.\d+`).FindAllString(c.Run("history"), -1)) }
@@ -62,16 +63,18 @@ func commitsOf(c *harness.CommandLine, steps func()) int {
 	return count() - before
 }
 
-// warnsOnlyOfAccess must succeed and say each of want, with no warning except who gains or loses access.
+// warnsOnlyOfAccess runs a Terraform command, and checks that it succeeds, that its output contains each
+// string in want, and that its only warnings are about who gains or loses access.
 func (tf *terraform) warnsOnlyOfAccess(command string, want ...string) {
 	tf.t.Helper()
 	out, err := tf.try(strings.Fields(command)...)
 	expected := strings.Count(out, "Warning: Provider development overrides") +
 		strings.Count(out, "Warning: This change ")
 	if err != nil || strings.Count(out, "Warning: ") > expected {
-		tf.t.Fatalf("terraform %s: failed (%v) or has another warning:\n%s", command, err, out)
+		tf.t.Fatalf("terraform %s: got error %v, want success with no warnings except about access changes:\n%s",
+			command, err, out)
 	}
-	tf.says(command, out, want)
+	tf.checkOutput(command, out, want)
 }
 
 const wikiFile = `# The wiki.
@@ -86,7 +89,7 @@ title: Wiki
 allow: [{services: [reader]}]
 `
 
-func TestTerraformConfigPlans(t *testing.T) {
+func TestTerraformConfigPlanShowsEditsDriftAndErrors(t *testing.T) {
 	t.Parallel()
 	configPlans(newConfigMesh(t, harness.Binary(t)))
 }
@@ -105,6 +108,7 @@ func configPlans(m listMesh) {
 	tf.secrets = []string{"s3cret"}
 	file := filepath.Join(tf.dir, "wiki.yaml")
 	harness.WriteFile(t, file, wikiFile)
+
 	write := func(allowed string, more ...string) {
 		shop := routeDocument("shop", `timeout = "60s"`, `api = false`, `allow = [{ services = ["`+allowed+`"] }]`)
 		tf.write(block("config", "main", `name = "main"`,
@@ -120,10 +124,10 @@ func configPlans(m listMesh) {
 	if commits != 1 {
 		t.Errorf("the apply made %d commits, want 1", commits)
 	}
-	m.has("route/shop", "route/wiki", "service/ci", "service/reader", "policy/shop-admin")
+	m.requireResources("route/shop", "route/wiki", "service/ci", "service/reader", "policy/shop-admin")
 	tf.warnsOnlyOfAccess("plan -detailed-exitcode", "No changes")
 
-	t.Log("a Service that is in use goes away in the same change as its last reference")
+	t.Log("a Service that is in use is deleted in the same change as its last reference")
 	write("deploy", forbidDocument("shop"))
 	harness.ReplaceInFile(t, file, "title: Wiki", "title: Handbook")
 	tf.warnsOnlyOfAccess("apply -auto-approve", `~ title = "Wiki" -> "Handbook"`, `~ services = [`,
@@ -136,12 +140,12 @@ func configPlans(m listMesh) {
   answer: {status: 200}, title: Theirs, allow: [{services: [deploy]}]}`))
 	tf.refuses("apply old", "Route/shop: somebody changed it", "None of its documents were changed")
 
-	t.Log("drift shows by field")
+	t.Log("the plan shows drift field by field")
 	m.Run("delete", "policy", "shop-admin")
 	tf.run("apply -auto-approve", `- title = "Theirs"`, `+ "Policy/shop-admin" = {`, "reverts revision")
 	tf.run("plan -detailed-exitcode", "No changes")
 
-	t.Log("mistakes fail in the plan")
+	t.Log("invalid documents are rejected during the plan")
 	write("deploy", forbidDocument("shopp"))
 	tf.refuses("plan", "The leader rejects the documents", "shopp")
 	write("deploy")
@@ -158,7 +162,7 @@ func configPlans(m listMesh) {
 	harness.Says(&m.CommandLine, false, "s3cret", "get", "route", "api", "-o", "yaml")
 
 	tf.warnsOnlyOfAccess("destroy -auto-approve", "Who loses access to wiki")
-	m.has()
+	m.requireResources()
 }
 
 func TestTerraformConfigWarnsOfRenamesOnlyIfAccessChanges(t *testing.T) {
@@ -170,6 +174,7 @@ func TestTerraformConfigWarnsOfRenamesOnlyIfAccessChanges(t *testing.T) {
 			fmt.Sprintf(`{ kind = "Route", name = %q, zone = %q, hosts = ["a.example.com"], answer = { status = 200 },
 				allow = [{ %s }] }`, name, zone, allow)))
 	}
+
 	write("private", "old", `services = ["ci"]`)
 	tf.run("apply -auto-approve")
 
@@ -208,11 +213,12 @@ func configWithUnknownValues(m listMesh) {
 			locals { later = terraform_data.later.output }
 		`, m.Profile, version, serviceDocument("extra"), wikiFile)
 	}
+
 	shop := routeDocument("shop", `timeout = local.later.timeout`, `zone = local.later.nothing`,
 		`allow = [local.later.rule, { services = [local.later.service], methods = ["read"] }]`)
 	open := routeDocument("open", `title = local.later.service`, `allow = [{ anyone = true }]`)
 
-	t.Log("the run that creates the mesh checks what it can")
+	t.Log("the run that creates the mesh validates the documents whose values are already known")
 	tf.write(later(1), configBlock("main", shop, strings.Replace(forbidDocument("shop"), "http.under", "http.undr", 1)))
 	tf.refuses("plan", "Invalid Policy/shop-admin", "undr")
 
@@ -221,11 +227,11 @@ func configWithUnknownValues(m listMesh) {
 		"Route/open becomes public", "3 added")
 	tf.run("plan -detailed-exitcode", "No changes")
 
-	t.Log("a policy is checked although its route is not known")
+	t.Log("a policy is validated even though its route has unknown values")
 	tf.write(later(2), configBlock("main", shop, open, serviceDocument("ci"), forbidDocument("shopp")))
 	tf.refuses("plan", "The leader rejects the documents", "shopp")
 
-	t.Log("the values turn out to be unchanged")
+	t.Log("the unknown values turn out to be unchanged, so nothing is committed")
 	tf.write(later(2), configBlock("main", shop, open, serviceDocument("ci"), forbidDocument("shop")))
 	if n := commitsOf(&m.CommandLine, func() { tf.run("apply -auto-approve", "cannot check all documents") }); n != 0 {
 		t.Errorf("the apply made %d commits, want none", n)
@@ -242,11 +248,11 @@ func configWithUnknownValues(m listMesh) {
 	tf.write(later(3), secret, key, block("config", "main", `name = "main"`, `files = { "wiki.yaml" = local.later.file }`,
 		"documents = { api = "+api+", more = [local.later.document, null] }"))
 	tf.saysNothingOf("apply -auto-approve", "there is no secret")
-	m.has("route/api", "route/wiki", "service/extra", "service/reader")
+	m.requireResources("route/api", "route/wiki", "service/extra", "service/reader")
 	tf.run("plan -detailed-exitcode", "No changes")
 
 	tf.run("destroy -auto-approve", "5 destroyed")
-	m.has()
+	m.requireResources()
 }
 
 func TestTerraformConfigUsesOtherResourcesOfThePlan(t *testing.T) {
@@ -261,7 +267,7 @@ func TestTerraformConfigUsesOtherResourcesOfThePlan(t *testing.T) {
 		block("config", "apps", `name = "apps"`, "documents = ["+api+"]", `depends_on = [iapmesh_config.base]`))
 
 	m.tf.warnsOnlyOfAccess("apply -auto-approve", "4 added")
-	m.has("route/api", "service/ci", "zone/apps")
+	m.requireResources("route/api", "service/ci", "zone/apps")
 	m.tf.warnsOnlyOfAccess("destroy -auto-approve", "4 destroyed")
 }
 
@@ -312,7 +318,7 @@ func TestTerraformConfigExamples(t *testing.T) {
 	harness.WriteFile(t, filepath.Join(tf.dir, "mesh", "reader.yaml"), "kind: Service\nname: reader\n")
 	tf.write(example("resource-objects.tf"), example("resource-files.tf"))
 	tf.run("apply -auto-approve", "2 added")
-	m.has("identityprovider/okta", "service/reader", "route/wiki", "route/grafana", "policy/wiki-admin-mfa")
+	m.requireResources("identityprovider/okta", "service/reader", "route/wiki", "route/grafana", "policy/wiki-admin-mfa")
 	tf.run("plan -detailed-exitcode", "No changes")
 	tf.run("destroy -auto-approve")
 	m.Run("apply", "--delete", "identityprovider/okta", "--delete", "settings/mesh", "-f",
@@ -326,12 +332,13 @@ func TestTerraformConfigExamples(t *testing.T) {
 		variable "applications" { default = { wiki = { url = "http://10.1.0.100", region = "eu", group = "staff" } } }
 	`)
 	tf.run("apply -auto-approve", "2 added")
-	m.has("identityprovider/sso", "route/wiki", "zone/placeholder")
+	m.requireResources("identityprovider/sso", "route/wiki", "zone/placeholder")
 	tf.run("plan -detailed-exitcode", "No changes")
 	tf.run("destroy -auto-approve", "2 destroyed")
 }
 
-// TestTerraformMovesTheLastRouteOfAZone follows the manual's pattern for the single resources.
+// TestTerraformMovesTheLastRouteOfAZone follows the manual's pattern for configurations that declare each
+// zone, policy and route as a separate Terraform resource.
 func TestTerraformMovesTheLastRouteOfAZone(t *testing.T) {
 	t.Parallel()
 	m := newConfigMesh(t, harness.Binary(t))
@@ -347,5 +354,5 @@ func TestTerraformMovesTheLastRouteOfAZone(t *testing.T) {
 
 	m.tf.write(other, strings.NewReplacer("zone.handbook", "zone.other", "policy.handbook", "policy.other").Replace(route))
 	m.tf.run("apply -auto-approve", "1 changed, 2 destroyed")
-	m.has("route/handbook", "zone/other", "policy/other-admin-mfa")
+	m.requireResources("route/handbook", "zone/other", "policy/other-admin-mfa")
 }

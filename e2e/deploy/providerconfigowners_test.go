@@ -20,18 +20,18 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 )
 
-// otherState is the same Terraform with an empty state.
+// otherState returns a copy of the Terraform runner that has a new directory, and therefore an empty state.
 func (tf *terraform) otherState() *terraform {
 	other := *tf
 	other.dir = tf.t.TempDir()
 	return &other
 }
 
-// leavesTheMeshAlone checks that steps neither change nor delete a resource.
-func (m listMesh) leavesTheMeshAlone(steps func()) {
+// expectNoCommits checks that steps neither changes nor deletes a resource.
+func (m listMesh) expectNoCommits(steps func()) {
 	m.T.Helper()
 	if n := commitsOf(&m.CommandLine, steps); n != 0 {
-		m.T.Errorf("the configuration has changed %d times:\n%s", n, m.Run("history"))
+		m.T.Errorf("the configuration changed %d times, want no changes; history:\n%s", n, m.Run("history"))
 	}
 }
 
@@ -42,22 +42,22 @@ func TestTerraformConfigDeletesOnlyWhatItOwns(t *testing.T) {
 	shop, forbid, wiki := routeDocument("shop"), forbidDocument("shop"), routeDocument("wiki")
 	m.Run("apply", "-f", m.Write("theirs.yaml", "{kind: Service, name: theirs, groups: [a]}"))
 
-	t.Log("it does not overwrite another writer's resource")
+	t.Log("an iapmesh_config does not overwrite another writer's resource")
 	tf.write(configBlock("main", shop, serviceDocument("theirs")))
 	tf.refuses("plan", "already has a different Service/theirs", "terraform import ADDRESS main:Service/theirs")
 	tf.write(configBlock("main", shop, forbid, wiki, serviceDocument("ci")))
 	tf.run("apply -auto-approve")
 
-	t.Log("another state cannot use the name")
+	t.Log("another Terraform state cannot reuse the name of the iapmesh_config")
 	other.write(configBlock("main", serviceDocument("new")))
 	other.refuses("plan", `already has an iapmesh_config named "main"`)
 
-	t.Log("a plan announces a takeover, and claims nothing")
+	t.Log("a plan announces a takeover, but does not take ownership yet")
 	other.write(configBlock("other", shop))
 	other.run("plan", "takes over existing resources", `From the iapmesh_config named "main": Route/shop`)
 	tf.warnsOnlyOfAccess("plan -detailed-exitcode")
 
-	t.Log("after the takeover, the route keeps its forbid, and is not taken back")
+	t.Log("after the takeover, the route keeps its forbid policy, and the former owner does not take the route back")
 	tf.run("plan -destroy -out=old")
 	other.run("apply -auto-approve")
 	tf.refuses("apply old", "Route/shop stays in the mesh", "would lose the forbid in Policy/shop-admin")
@@ -67,24 +67,25 @@ func TestTerraformConfigDeletesOnlyWhatItOwns(t *testing.T) {
 	tf.write(configBlock("main", wiki))
 	tf.refuses("plan", "would lose the forbid in Policy/shop-admin")
 
-	t.Log("destroy keeps what others have taken over, or have created under the same name")
+	t.Log("destroy keeps resources that another writer has taken over or recreated under the same name")
 	other.write(configBlock("other", shop, forbid))
 	other.run("apply -auto-approve")
 	m.Run("delete", "service", "ci")
 	m.Run("apply", "-f", m.Write("ci.yaml", "{kind: Service, name: ci, groups: [b]}"))
 	tf.run("destroy -auto-approve", "Some resources stay in the mesh", "Policy/shop-admin, Route/shop", "Service/ci")
-	m.has("route/shop", "policy/shop-admin", "service/ci", "service/theirs")
+	m.requireResources("route/shop", "policy/shop-admin", "service/ci", "service/theirs")
 
 	t.Log("an import takes over a resource that differs, during the apply")
 	tf.write(configBlock("main", serviceDocument("theirs"), shop, forbid),
 		"import {\nto = iapmesh_config.main\nid = \"main:service/theirs,Route/shop,Service/ci\"\n}")
 	tf.run("plan", "1 to import", `- groups = [ - "a", ]`, "takes over existing resources")
 	other.warnsOnlyOfAccess("plan -detailed-exitcode")
+
 	tf.run("apply -auto-approve")
 	other.run("destroy -auto-approve")
-	m.has("route/shop", "policy/shop-admin", "service/ci", "service/theirs")
+	m.requireResources("route/shop", "policy/shop-admin", "service/ci", "service/theirs")
 	tf.run("destroy -auto-approve")
-	m.has("service/ci")
+	m.requireResources("service/ci")
 }
 
 func TestTerraformConfigKeepsItsResourcesWhenReplaced(t *testing.T) {
@@ -93,9 +94,10 @@ func TestTerraformConfigKeepsItsResourcesWhenReplaced(t *testing.T) {
 	tf, shop, forbid, wiki := m.tf, routeDocument("shop"), forbidDocument("shop"), routeDocument("wiki")
 	main := configBlock("main", shop, forbid, wiki)
 	tf.write(main)
+
 	tf.run("apply -auto-approve")
 
-	m.leavesTheMeshAlone(func() {
+	m.expectNoCommits(func() {
 		tf.warnsOnlyOfAccess("apply -auto-approve -replace=iapmesh_config.main", "1 added, 0 changed, 1 destroyed")
 
 		tf.write(strings.Replace(main, "documents", "lifecycle { create_before_destroy = true }\ndocuments", 1))
@@ -112,10 +114,10 @@ func TestTerraformConfigKeepsItsResourcesWhenReplaced(t *testing.T) {
 	tf.run("taint iapmesh_config.main")
 	tf.write(configBlock("main", shop, forbid, serviceDocument("ci")))
 	tf.run("apply -auto-approve", "1 added, 0 changed, 1 destroyed")
-	m.has("route/shop", "policy/shop-admin", "service/ci")
+	m.requireResources("route/shop", "policy/shop-admin", "service/ci")
 
 	t.Log("documents move to another iapmesh_config in two applies")
-	m.leavesTheMeshAlone(func() {
+	m.expectNoCommits(func() {
 		moved := []string{configBlock("main", serviceDocument("ci")), configBlock("shop", shop, forbid)}
 		tf.write(moved...)
 		tf.refuses("apply -auto-approve", "deletes what another one keeps", "add them to the new iapmesh_config")
@@ -125,7 +127,7 @@ func TestTerraformConfigKeepsItsResourcesWhenReplaced(t *testing.T) {
 	})
 
 	tf.run("destroy -auto-approve")
-	m.has()
+	m.requireResources()
 }
 
 func TestTerraformConfigRecoversFromInterruptions(t *testing.T) {
@@ -144,32 +146,36 @@ func TestTerraformConfigRecoversFromInterruptions(t *testing.T) {
 		return err == nil && broken.CompareAndSwap(false, true)
 	})).run("apply -auto-approve", "1 added")
 	if !broken.Load() {
-		t.Error("the connection did not break")
+		t.Error("the relay never cut the connection, want one cut after the commit")
 	}
 
-	t.Log("Terraform ends before it has saved an update")
+	t.Log("Terraform is interrupted before it saves an update to its state")
 	before := string(must.Get(os.ReadFile(state)))
 	tf.write(configBlock("main", serviceDocument("b"), serviceDocument("c")))
 	tf.run("apply -auto-approve")
+
 	harness.WriteFile(t, state, before)
 	tf.run("apply -auto-approve -refresh=false")
+
 	harness.WriteFile(t, state, before)
 	tf.write(configBlock("main", serviceDocument("b"), serviceDocument("d")))
 	tf.run("apply -auto-approve", `- "Service/c"`)
-	m.has("service/b", "service/d")
+	m.requireResources("service/b", "service/d")
 
-	t.Log("Terraform ends before it has saved the creation")
+	t.Log("Terraform is interrupted before it saves the creation to its state")
 	must.Do(t, os.Remove(state))
 	tf.run("apply -auto-approve", "1 added")
+
 	must.Do(t, os.Remove(state))
 	tf.write(configBlock("main", serviceDocument("b")))
 	tf.refuses("plan", "terraform import ADDRESS main")
 	tf.run("import iapmesh_config.main main")
 	tf.run("apply -auto-approve", `- "Service/d"`)
-	m.has("service/b")
+	m.requireResources("service/b")
 }
 
-// TestReleaseConfigTracksUnconfirmedCreate waits until the provider gives up on the leader.
+// TestReleaseConfigTracksUnconfirmedCreate freezes the leader after it has committed a creation, and waits
+// until the provider gives up. The next apply must still own the created resources.
 func TestReleaseConfigTracksUnconfirmedCreate(t *testing.T) {
 	t.Parallel()
 	harness.NeedsReleaseTools(t, "terraform")
@@ -189,11 +195,11 @@ func TestReleaseConfigTracksUnconfirmedCreate(t *testing.T) {
 
 	m.tf.write(configBlock("main", serviceDocument("b"), serviceDocument("c")))
 	m.tf.run("apply -auto-approve")
-	m.has("service/b", "service/c")
+	m.requireResources("service/b", "service/c")
 }
 
-// profileThroughRelay returns a profile whose connections pass through a relay. The relay asks cut before it
-// forwards anything to the client, and closes the connection instead if the answer is true.
+// profileThroughRelay returns a profile whose connections pass through a relay. The relay calls cut before
+// it forwards data to the client, and closes the connection instead if cut returns true.
 func (m listMesh) profileThroughRelay(cut func() bool) string {
 	listener := must.Get(new(net.ListenConfig).Listen(m.T.Context(), "tcp", "127.0.0.1:0"))
 	var wg sync.WaitGroup
@@ -233,8 +239,9 @@ func (m listMesh) profileThroughRelay(cut func() bool) string {
 	return m.Write("relayed.json", string(must.Get(json.Marshal(p))))
 }
 
-// TestTerraformMigratesToConfig follows the manual from the single resources, in a state that release 0.6
-// wrote, while requests arrive. That release has no iapmesh_config.
+// TestTerraformMigratesToConfig follows the manual's migration from individual Terraform resources to
+// iapmesh_config, while requests arrive. The migration starts from a state written with release 0.6, which
+// has no iapmesh_config.
 func TestTerraformMigratesToConfig(t *testing.T) {
 	t.Parallel()
 	released := harness.Release06(t)
@@ -288,14 +295,14 @@ func migrateToConfig(t *testing.T, g guardedPaths, old *terraform) {
 	holdsThroughout(t, serves, func() {
 		tf.write(config)
 		out, _ := tf.try("plan") // an error or a warning, depending on what Terraform plans first
-		tf.says("plan", out, []string{"removed block with destroy = false"})
+		tf.checkOutput("plan", out, []string{"removed block with destroy = false"})
 
 		tf.write(config, removed)
 		if n := commitsOf(&g.CommandLine, func() {
 			tf.run("apply -auto-approve", "1 added, 0 changed, 0 destroyed",
 				"From another Terraform resource: Policy/app-admin, Route/app, Zone/app")
 		}); n != 0 {
-			t.Errorf("the migration has changed the configuration %d times", n)
+			t.Errorf("the migration changed the configuration %d times, want no changes", n)
 		}
 
 		tf.write(config)
@@ -324,7 +331,7 @@ func holdsThroughout(t *testing.T, check func() error, steps func()) {
 	defer func() {
 		stop()
 		if err := <-done; err != nil {
-			t.Errorf("during the change: %v", err)
+			t.Errorf("a check that must hold throughout the change failed: %v", err)
 		}
 	}()
 	steps()

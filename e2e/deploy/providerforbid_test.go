@@ -14,8 +14,9 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 )
 
-// TestTerraformNeverOpensAForbiddenPath sends requests throughout the life of the documented pattern. The
-// example's route takes the host of the echo application, where Ana has signed in without MFA.
+// TestTerraformNeverOpensAForbiddenPath requests a forbidden path continuously while the manual's MFA
+// example is created, changed and destroyed. The example's route uses the host of the echo application,
+// where Ana has signed in without MFA.
 func TestTerraformNeverOpensAForbiddenPath(t *testing.T) {
 	t.Parallel()
 	g := newGuardedPaths(t, harness.StartMesh(t))
@@ -23,7 +24,7 @@ func TestTerraformNeverOpensAForbiddenPath(t *testing.T) {
 	ana.SignsIn(region, g.Hosts.Echo)
 	g.Run("delete", "route", "echo")
 
-	served := func(want bool) {
+	awaitServed := func(want bool) {
 		t.Helper()
 		harness.Eventually(t, harness.DoneWithin, fmt.Sprint("the route serves Ana: ", want), func() error {
 			if a, err := ana.Tries(region, g.Hosts.Echo, "/"); err != nil || (a.Status == http.StatusOK) != want {
@@ -32,7 +33,7 @@ func TestTerraformNeverOpensAForbiddenPath(t *testing.T) {
 			return nil
 		})
 	}
-	served(false)
+	awaitServed(false)
 
 	ctx, stop := context.WithCancel(t.Context())
 	statuses := make(chan map[int]int)
@@ -49,7 +50,7 @@ func TestTerraformNeverOpensAForbiddenPath(t *testing.T) {
 		count := <-statuses
 		t.Logf("responses by status: %v", count)
 		if count[http.StatusOK] > 0 || count[http.StatusForbidden] == 0 {
-			t.Error("the path was not forbidden throughout")
+			t.Errorf("responses to the forbidden path by status = %v, want no 200 and at least one 403", count)
 		}
 	}()
 
@@ -61,24 +62,25 @@ func TestTerraformNeverOpensAForbiddenPath(t *testing.T) {
 
 	tf.write(strings.Replace(example, ".handbook.name}", ".handbook.name}x", 1))
 	tf.refuses("apply -auto-approve", "The leader would reject the change to Policy/handbook-admin-mfa")
-	served(false)
+	awaitServed(false)
 
 	tf.write(example)
 	tf.saysNothingOf("apply -auto-approve", "Warning")
-	served(true)
+	awaitServed(true)
 
-	// Another application takes these addresses, as it does when a count list shifts.
+	// Another application takes over the same Terraform addresses, as happens when the elements of a count
+	// list shift.
 	tf.write(strings.NewReplacer(`= "handbook`, `= "other`, g.Hosts.Echo, "other.localhost",
 		`"/admin"`, `"/settings"`).Replace(example))
 	tf.run("apply -auto-approve")
-	served(false)
+	awaitServed(false)
 
 	tf.write(example)
 	tf.run("apply -auto-approve")
-	served(true)
+	awaitServed(true)
 
 	tf.saysNothingOf("destroy -auto-approve", "Warning")
-	served(false)
+	awaitServed(false)
 }
 
 func TestTerraformValidPlanHasNoWarnings(t *testing.T) {
@@ -161,7 +163,8 @@ func TestTerraformPlansForEachKeyChange(t *testing.T) {
 
 func TestTerraformWarnsOfPublicRouteWithoutDryRun(t *testing.T) {
 	t.Parallel()
-	tf := newTerraform(t, harness.NewCommandLine(t, t.TempDir(), t.TempDir()).Env) // has no mesh
+	// No mesh is running, so the provider cannot make a dry run.
+	tf := newTerraform(t, harness.NewCommandLine(t, t.TempDir(), t.TempDir()).Env)
 
 	route := func(name, host, allow string) string {
 		return block("route", name, `name = "`+name+`"`, "hosts = ["+host+"]", `answer = { status = 200 }`,

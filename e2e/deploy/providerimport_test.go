@@ -11,7 +11,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// filesToImport has a kind with optional attributes, a kind with none, and a route that stays in the files.
+// filesToImport defines a resource of a kind with optional attributes, one of a kind without any, and a
+// route that Terraform does not import.
 const filesToImport = `{kind: Route, name: hr, hosts: [hr.example.com], answer: {status: 200}}
 ---
 {kind: Policy, name: guard, cedar: '@id("g") forbid (principal, action, resource) when { context.http.path == "/x" };'}
@@ -63,7 +64,7 @@ func TestTerraformTakesOwnershipOfImportOnApply(t *testing.T) {
 	tf.write(importedBlocks("lifecycle { ignore_changes = [tags] }"), importBlock("iapmesh_route.hr", "hr"))
 	tf.run("plan -out=plan", "Terraform will take over", "1 to import, 0 to add, 3 to change")
 	if n := m.owned(); n != 0 {
-		t.Fatalf("before the apply, %d resources have an owner", n)
+		t.Fatalf("before the apply, %d resources have an owner, want 0", n)
 	}
 
 	tf.run("apply plan", "Terraform now manages", "1 imported, 0 added, 3 changed")
@@ -76,16 +77,16 @@ func TestTerraformTakesOwnershipOfImportOnApply(t *testing.T) {
 	m.Run("apply", "-f", rest, "--prune-applied", "--yes")
 	tf.run("plan -detailed-exitcode", "No changes")
 
-	// An import of a resource that Terraform already manages has nothing to claim.
+	// Importing a resource that Terraform already owns needs no change of owner.
 	tf.run("state rm iapmesh_route.hr")
 	tf.run("apply -auto-approve", "1 imported, 0 added, 0 changed")
 	tf.run("destroy -auto-approve", "3 destroyed")
 	if all := m.Run("get", "all", "-o", "name"); len(strings.Fields(all)) != 2 {
-		t.Errorf("after destroy, the mesh has more than the Settings and one route:\n%s", all)
+		t.Errorf("resources after destroy:\n%s\nwant only the Settings and one route", all)
 	}
 }
 
-func TestTerraformImportOfReleasePlansNoChanges(t *testing.T) {
+func TestTerraformPlansNoChangesAfterImportByOlderProvider(t *testing.T) {
 	t.Parallel()
 	// Later releases record the owner of an imported resource themselves.
 	releases := map[string]func(*testing.T) string{

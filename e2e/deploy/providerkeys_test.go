@@ -87,19 +87,22 @@ import {
 }
 `
 
-// TestTerraformProvisioningKeys lives through the life of keys: nodes join with them, they are used up, expire,
-// are rotated and revoked. Terraform changes nothing by itself, and keeps no secret.
+// TestTerraformProvisioningKeys covers the lifecycle of provisioning keys: nodes join with them, and they
+// are used up, expire, and are rotated and revoked. None of these events may cause a change in Terraform's
+// plan, and Terraform must store no secret.
 func TestTerraformProvisioningKeys(t *testing.T) {
 	t.Parallel()
 	m := harness.StartMesh(t)
 	const shop = "s3cret of the shop"
 	tf := newTerraform(t, append(m.Env, "IAPMESH_PROFILE="+m.Profile, "TF_VAR_shop_client_secret="+shop))
+
 	tf.addExamples("data-source.tf")
 	tf.addExamples("resource-variable.tf")
 	tf.addExamples("ephemeral-resource.tf")
 	harness.WriteFile(t, filepath.Join(tf.dir, "keys.tf"), keysOfTerraform)
-	tf.secrets = []string{shop, "iapk_"} // all keys begin so
-	hand := func(version int) (file string) {
+	tf.secrets = []string{shop, "iapk_"} // the prefix of every provisioning key
+
+	supplyNewKey := func(version int) (file string) {
 		file = filepath.Join(m.Dir, fmt.Sprintf("%d.key", version))
 		m.Run("key", "generate", "--key-out", file)
 		secret, err := os.ReadFile(file)
@@ -110,12 +113,14 @@ func TestTerraformProvisioningKeys(t *testing.T) {
 		return file
 	}
 
-	// A node joins with a key that Terraform has handed over. It then makes and stores another key by itself.
-	first := hand(1)
+	// A node joins with a key that was supplied to Terraform. The node then generates and stores another key
+	// as that key's rotator.
+	first := supplyNewKey(1)
 	tf.run("init")
 	tf.run("plan -out=first.plan")
 	tf.run("apply first.plan", "4 added", "https://billing.example.com/.well-known/iapmesh/jwks.json", "eu-west-1")
-	expiring := time.After(time.Minute) // the mesh adds this to the life of each key, because clocks may differ
+	expiring := time.After(time.Minute) // the mesh adds a minute to each key's lifetime to allow for clock skew
+
 	stored, rotate := filepath.Join(m.Dir, "stored.key"), filepath.Join(m.Dir, "rotate.yaml")
 	harness.WriteFile(t, rotate, fmt.Sprintf("rotate: [{key: eu-west-proxies, secret_store: {file: %q}}]\n", stored))
 	harness.JoinFourthNode(t, m, "--join-key-file", first, "--config", rotate)
@@ -124,14 +129,15 @@ func TestTerraformProvisioningKeys(t *testing.T) {
 	tf.run("apply -auto-approve", "1 added, 0 changed")
 	m.Run("check", "--key-file", stored)
 
-	// One key is used up, one has expired, and one is rotated. Terraform also has another profile now.
+	// One key is used up, one has expired, and one is rotated. Terraform also switches to a different profile.
 	<-expiring
-	harness.Eventually(t, harness.ReadyWithin, "a key has expired", func() error {
+	harness.Eventually(t, harness.ReadyWithin, "the key \"short\" has expired", func() error {
 		if keys := m.Run("get", "keys", "--all"); !regexp.MustCompile(`\bshort\b.* expired\b`).MatchString(keys) {
 			return errors.New(keys)
 		}
 		return nil
 	})
+
 	profile := filepath.Join(m.Dir, "terraform.json")
 	m.Run("admin", "issue", "terraform", "--profile-out", profile)
 	content, err := os.ReadFile(profile)
@@ -139,8 +145,10 @@ func TestTerraformProvisioningKeys(t *testing.T) {
 		t.Fatal(err)
 	}
 	tf.env = append(tf.env, "IAPMESH_PROFILE=none", "IAPMESH_PROFILE_JSON="+string(content))
+
 	m.Run("key", "rotate", "eu-west-proxies", "--by-rotator", "--wait")
 	tf.run("plan -detailed-exitcode", "No changes", "Provisioning key short has expired")
+
 	if err := os.Remove(filepath.Join(tf.dir, "terraform.tfstate")); err != nil {
 		t.Fatal(err)
 	}
@@ -154,20 +162,23 @@ func TestTerraformProvisioningKeys(t *testing.T) {
 		command, _, _ := strings.Cut(strings.TrimPrefix(string(text), "terraform "), "#")
 		tf.run(command)
 	}
+
 	tf.run("apply -auto-approve", "3 imported, 0 added, 0 changed")
 	tf.run("plan -detailed-exitcode", "No changes")
 
-	// A new key replaces the old one, also if that has expired or was revoked.
-	hand(2)
+	// A new key replaces the old one, even if the old key has expired or was revoked.
+	supplyNewKey(2)
 	tf.env = append(tf.env, "TF_VAR_short_version=2", "TF_VAR_short_ttl=1h")
 	tf.run("apply -auto-approve", "0 added, 2 changed")
 	if keys := m.Run("get", "keys"); !regexp.MustCompile(`\bshort\b.* active +proxy\(private\)`).MatchString(keys) {
-		t.Errorf("a key that has expired has no successor:\n%s", keys)
+		t.Errorf("the expired key \"short\" was not replaced by an active key:\n%s", keys)
 	}
+
 	m.Run("key", "revoke", "handed-over", "--cascade", "keep", "--reason", "in a build log")
 	tf.run("plan -detailed-exitcode", "No changes", "was revoked by", "(in a build log)", "increment key_wo_version")
-	hand(3)
+	supplyNewKey(3)
 	tf.run("apply -auto-approve", "0 added, 1 changed")
+
 	keys := filepath.Join(tf.dir, "keys.tf")
 	harness.ReplaceInFile(t, keys, `["eu-west"]`, `["us-east"]`)
 	tf.refuses("plan", "Cannot change a key's regions", "also increment key_wo_version")
@@ -180,19 +191,20 @@ func TestTerraformProvisioningKeys(t *testing.T) {
 	for line := range strings.Lines(m.Run("get", "keys", "--all")) {
 		if (strings.Contains(line, "handed-over") || strings.Contains(line, "eu-west-proxies")) &&
 			!strings.Contains(line, "revoked") && !strings.Contains(line, "retired") {
-			t.Errorf("after destroy, a key still works: %s", line)
+			t.Errorf("after destroy, a key is neither revoked nor retired: %s", line)
 		}
 	}
 	if got := m.Run("describe", "node", "eu-west-2"); !strings.Contains(got, " active") {
-		t.Errorf("after destroy, the node that joined does not run on:\n%s", got)
+		t.Errorf("after destroy, the node that joined is not active, want it to stay active:\n%s", got)
 	}
 	if got := m.Run("describe", "group", "proxies"); strings.Contains(got, "shop-client") {
-		t.Errorf("after destroy, there are still secrets:\n%s", got)
+		t.Errorf("after destroy, the secret shop-client still exists, want it deleted:\n%s", got)
 	}
 }
 
-// keepsNoSecret looks for secrets in what Terraform has printed, in its state and in saved plans.
-func (tf *terraform) keepsNoSecret(command, out string) {
+// checkNoSecretsLeaked checks that no secret appears in Terraform's output, its state files or its saved
+// plans.
+func (tf *terraform) checkNoSecretsLeaked(command, out string) {
 	tf.t.Helper()
 	texts := map[string]string{"the output": out}
 	files, err := os.ReadDir(tf.dir)
@@ -202,6 +214,7 @@ func (tf *terraform) keepsNoSecret(command, out string) {
 			text, unreadable := os.ReadFile(path)
 			texts[f.Name()], err = string(text), errors.Join(err, unreadable)
 		}
+
 		if !strings.HasSuffix(f.Name(), ".plan") {
 			continue
 		}
@@ -215,24 +228,26 @@ func (tf *terraform) keepsNoSecret(command, out string) {
 		}
 		err = errors.Join(err, plan.Close())
 	}
+
 	if err != nil {
 		tf.t.Fatal(err)
 	}
+
 	for name, text := range texts {
 		for _, secret := range tf.secrets {
 			if strings.Contains(text, secret) {
-				tf.t.Errorf("after terraform %s, %s holds %q", command, name, secret)
+				tf.t.Errorf("after terraform %s, %s contains the secret %q, want no secrets", command, name, secret)
 			}
 		}
 	}
 }
 
-// TestTerraformExamplesAreRun fails for an example with a name that no test looks for.
+// TestTerraformExamplesAreRun fails if the provider has an example file that no test runs.
 func TestTerraformExamplesAreRun(t *testing.T) {
 	t.Parallel()
 	run := []string{
 		"resource.tf", "import-by-string-id.tf", // TestTerraformProvider
-		"data-source.tf", "ephemeral-resource.tf", "resource-variable.tf", "resource-rotated.tf", "import.sh", // the keys
+		"data-source.tf", "ephemeral-resource.tf", "resource-variable.tf", "resource-rotated.tf", "import.sh", // TestTerraformProvisioningKeys
 		"resource-token.tf",    // TestTerraformManagesTokenBoundKey
 		"resource-mfa.tf",      // TestTerraformNeverOpensAForbiddenPath
 		"resource-editors.tf",  // TestTerraformWithCILogin
@@ -241,13 +256,15 @@ func TestTerraformExamplesAreRun(t *testing.T) {
 		"resource-objects.tf",  // TestTerraformConfigExamples
 		"resource-files.tf",    // TestTerraformConfigExamples
 	}
+
 	examples, err := filepath.Glob(filepath.Join(providerDir, "examples", "*", "*", "*"))
 	if err != nil || len(examples) == 0 {
-		t.Fatalf("no examples: %v", err)
+		t.Fatalf("found no provider examples (error: %v), want at least one", err)
 	}
+
 	for _, example := range examples {
 		if !slices.Contains(run, filepath.Base(example)) {
-			t.Errorf("no test runs %s", example)
+			t.Errorf("no test runs the example %s; add a test and list the file name here", example)
 		}
 	}
 }

@@ -47,6 +47,7 @@ func TestTerraformWarnsOfNodesWithOldKeyScope(t *testing.T) {
 		"listen: {mesh: '%s', gossip: '%s', proxy: '%s', ops: '%s'}\njoin: {addresses: ['%s'], key: {file: %s}}\n",
 		filepath.Join(m.Dir, "px-1"), address(), address(), address(), px.Ops, m.Nodes[0].API, keyFile))
 	m.Nodes = append(m.Nodes, px)
+
 	px.Start(harness.Binary(t))
 	px.IsReady()
 
@@ -66,7 +67,7 @@ func TestTerraformWarnsOfNodesWithOldKeyScope(t *testing.T) {
 	tf.saysNothingOf("plan -detailed-exitcode", heading)
 }
 
-func TestTerraformExplainsCreateBeforeDestroyOfAKey(t *testing.T) {
+func TestTerraformExplainsCreateBeforeDestroyErrorForKey(t *testing.T) {
 	t.Parallel()
 	m, _ := newRotatorMesh(t)
 	const user = `resource "terraform_data" "machines" {
@@ -84,7 +85,7 @@ func TestTerraformExplainsCreateBeforeDestroyOfAKey(t *testing.T) {
 	m.tf.run("plan -detailed-exitcode", "No changes")
 }
 
-func TestTerraformGeneratesAValidKeyWithARotator(t *testing.T) {
+func TestTerraformGeneratesValidConfigForImportedRotatedKey(t *testing.T) {
 	t.Parallel()
 	m, _ := newRotatorMesh(t)
 	m.tf.write(edgeKey())

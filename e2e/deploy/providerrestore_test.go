@@ -14,20 +14,21 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// failedDeletions has routes below the echo application that are open to Ana, except for what a policy forbids.
-type failedDeletions struct {
+// failedDeletionFixture is for tests in which Terraform fails to delete a resource. Its routes are paths on
+// the echo application's host, and allow Ana's requests unless a policy forbids them.
+type failedDeletionFixture struct {
 	guardedPaths
-	gets func(status int, paths ...string) // waits until Ana gets this status
+	awaitStatus func(status int, paths ...string) // waits until Ana's requests to all paths get this status
 }
 
-func newFailedDeletions(t *testing.T) failedDeletions {
+func newFailedDeletionFixture(t *testing.T) failedDeletionFixture {
 	t.Helper()
 	g := newGuardedPaths(t, harness.StartMesh(t))
 	g.tf = g.tf.withFastStartup()
 	ana, region := g.Person("ana"), g.In("eu-west")
 	ana.SignsIn(region, g.Hosts.Echo)
 
-	return failedDeletions{g, func(status int, paths ...string) {
+	return failedDeletionFixture{g, func(status int, paths ...string) {
 		t.Helper()
 		harness.Eventually(t, harness.DoneWithin, fmt.Sprint("Ana gets ", status), func() error {
 			for _, path := range paths {
@@ -40,7 +41,7 @@ func newFailedDeletions(t *testing.T) failedDeletions {
 	}}
 }
 
-func (f failedDeletions) app(name string, lines ...string) string {
+func (f failedDeletionFixture) app(name string, lines ...string) string {
 	return f.route(name, name, "/"+name, append(lines, `allow = [{ authenticated = true }]`)...)
 }
 
@@ -54,15 +55,15 @@ func policyBlock(name, cedar string, lines ...string) string {
 	return block("policy", name, append(lines, fmt.Sprintf("name = %q\ncedar = <<-EOT\n%sEOT", name, cedar))...)
 }
 
-func (f failedDeletions) applyFile(text string) {
+func (f failedDeletionFixture) applyFile(text string) {
 	f.T.Helper()
 	file := filepath.Join(f.Dir, "outside.yaml")
 	harness.WriteFile(f.T, file, text)
 	f.Run("apply", "-f", file)
 }
 
-// pin makes the deletion of routes fail, with a policy that is not in Terraform.
-func (f failedDeletions) pin(routes ...string) (unpin func()) {
+// pin makes the deletion of the routes fail, by creating a policy outside Terraform that references them.
+func (f failedDeletionFixture) pin(routes ...string) (unpin func()) {
 	f.T.Helper()
 	var cedar string
 	for _, route := range routes {
@@ -72,41 +73,43 @@ func (f failedDeletions) pin(routes ...string) (unpin func()) {
 	return func() { f.Run("delete", "policy", "pin") }
 }
 
-// fails runs a command that must fail, and returns the last command that it recommends.
-func (f failedDeletions) fails(command string, want ...string) string {
+// fails runs a Terraform command that must fail, and returns the last `iapmesh apply --delete` command that
+// its output recommends.
+func (f failedDeletionFixture) fails(command string, want ...string) string {
 	f.T.Helper()
 	out, err := f.tf.try(strings.Fields(command)...)
-	f.tf.says(command, out, want)
+	f.tf.checkOutput(command, out, want)
 
 	printed := regexp.MustCompile(`iapmesh apply( --delete \S+)+`).FindAllString(out, -1)
 	if err == nil || len(printed) == 0 || strings.Contains(out, "ACCESS MAY BE OPEN") {
-		f.T.Fatalf("terraform %s: want an error with a command, got %v:\n%s", command, err, out)
+		f.T.Fatalf("terraform %s: got error %v, want a failure that recommends an iapmesh command and does not say that access may be open:\n%s",
+			command, err, out)
 	}
 	return printed[len(printed)-1]
 }
 
-func (f failedDeletions) shell(command string) {
+func (f failedDeletionFixture) shell(command string) {
 	f.T.Helper()
 	cmd := exec.CommandContext(f.T.Context(), "sh", "-c", `iapmesh() { "$0" "$@"; }; `+command, harness.Binary(f.T))
 	cmd.Env = f.tf.env
 	if out, err := cmd.CombinedOutput(); err != nil {
-		f.T.Fatalf("%s: %v\n%s", command, err, out)
+		f.T.Fatalf("shell command %q failed: %v\n%s", command, err, out)
 	}
 }
 
-func (f failedDeletions) lacks(names ...string) {
+func (f failedDeletionFixture) checkDeleted(names ...string) {
 	f.T.Helper()
 	all := strings.ToLower(f.Run("get", "all", "-o", "name")) + "\n"
 	for _, name := range names {
 		if strings.Contains(all, name+"\n") {
-			f.T.Errorf("the mesh still has %s", name)
+			f.T.Errorf("the mesh still has %s, want it deleted", name)
 		}
 	}
 }
 
 func TestTerraformRestoresZoneForbidPolicy(t *testing.T) {
 	t.Parallel()
-	f := newFailedDeletions(t)
+	f := newFailedDeletionFixture(t)
 	tf := f.tf
 
 	write := func(zones, zoneOfPay string, more ...string) {
@@ -120,18 +123,19 @@ func TestTerraformRestoresZoneForbidPolicy(t *testing.T) {
 	write(`["eng", "money"]`, "money",
 		policyBlock("unrelated", forbidStatement("unrelated", `== Route::"echo"`, inAdminPath)))
 	tf.run("apply -auto-approve")
-	f.gets(http.StatusForbidden, "/pay/admin", "/admin")
+	f.awaitStatus(http.StatusForbidden, "/pay/admin", "/admin")
 
-	// Terraform deletes the zone before it moves the route. The second apply has deleted nothing itself.
+	// Terraform tries to delete the zone before it moves the route, and fails. The second apply must report
+	// the restored policy too, although that apply did not delete it.
 	write(`["eng"]`, "eng")
 	for range 2 {
 		f.fails("apply -auto-approve", "Zone/money is still in use", "has restored Policy/money-admin.",
 			"iapmesh apply --delete zone/money --delete policy/money-admin")
-		f.gets(http.StatusOK, "/pay", "/admin")
-		f.gets(http.StatusForbidden, "/pay/admin")
+		f.awaitStatus(http.StatusOK, "/pay", "/admin")
+		f.awaitStatus(http.StatusForbidden, "/pay/admin")
 	}
 
-	// The restored policy returns to Terraform with its block.
+	// Terraform adopts the restored policy when its block is added back.
 	write(`["eng", "money"]`, "money")
 	tf.run("apply -auto-approve", "Terraform adopts it", "1 added, 0 changed, 0 destroyed")
 
@@ -140,7 +144,7 @@ func TestTerraformRestoresZoneForbidPolicy(t *testing.T) {
 	f.applyFile(strings.Replace(f.Run("get", "route", "pay", "-o", "yaml"), "zone: money", "zone: eng", 1))
 	f.shell(command)
 	tf.run("plan -detailed-exitcode", "No changes")
-	f.gets(http.StatusForbidden, "/pay/admin")
+	f.awaitStatus(http.StatusForbidden, "/pay/admin")
 	tf.run("destroy -auto-approve")
 
 	// A destroy right after the failure deletes the restored policy with its zone.
@@ -150,29 +154,29 @@ func TestTerraformRestoresZoneForbidPolicy(t *testing.T) {
 	f.fails("apply -auto-approve")
 	tf.run("destroy -auto-approve", "Policy/money-admin was restored after a failed deletion",
 		"One atomic change deleted Zone/money, Policy/money-admin")
-	f.lacks("zone/money", "zone/eng", "policy/money-admin", "policy/eng-admin", "route/pay")
+	f.checkDeleted("zone/money", "zone/eng", "policy/money-admin", "policy/eng-admin", "route/pay")
 }
 
 func TestTerraformRestoresRouteForbidPolicies(t *testing.T) {
 	t.Parallel()
-	f := newFailedDeletions(t)
+	f := newFailedDeletionFixture(t)
 	tf := f.tf
 
-	on := func(route string) string {
+	forbidAdminOn := func(route string) string {
 		return forbidStatement(route, `== Route::"${iapmesh_route.`+route+`.name}"`, inAdminPath)
 	}
 
-	t.Log("two routes that share a policy fail at the same time")
-	tf.write(f.app("a"), f.app("b"), policyBlock("both", on("a")+on("b")))
+	t.Log("the deletions of two routes that share a policy fail concurrently")
+	tf.write(f.app("a"), f.app("b"), policyBlock("both", forbidAdminOn("a")+forbidAdminOn("b")))
 	tf.run("apply -auto-approve")
 	unpin := f.pin("a", "b")
 	command := f.fails("destroy -auto-approve", "--delete route/a --delete route/b --delete policy/both",
 		"--delete route/b --delete route/a --delete policy/both")
-	f.gets(http.StatusForbidden, "/a/admin", "/b/admin")
+	f.awaitStatus(http.StatusForbidden, "/a/admin", "/b/admin")
 	unpin()
 	f.shell(command)
 	tf.run("destroy -auto-approve")
-	f.lacks("route/a", "route/b", "policy/both")
+	f.checkDeleted("route/a", "route/b", "policy/both")
 
 	t.Log("the policy also names a route and a Service that are deleted, and has a permit")
 	tf.write(f.app("a"), f.app("b"), f.route("c", "c", "/c", onlyFinance), block("service", "s", `name = "job"`),
@@ -182,22 +186,22 @@ func TestTerraformRestoresRouteForbidPolicies(t *testing.T) {
 			`@id("permit") permit (principal in Group::"dev/engineering", action, resource == Route::"c");`+"\n",
 			"depends_on = [iapmesh_route.a, iapmesh_route.b, iapmesh_route.c, iapmesh_service.s]"))
 	tf.run("apply -auto-approve")
-	f.gets(http.StatusOK, "/c")
+	f.awaitStatus(http.StatusOK, "/c")
 	unpin = f.pin("b")
 	tf.write(f.route("c", "c", "/c", onlyFinance))
 	f.fails("apply -auto-approve", "Policy/mixed was restored in a different form",
 		"iapmesh apply --delete route/b --delete policy/mixed")
-	f.gets(http.StatusForbidden, "/b/admin", "/c")
-	f.gets(http.StatusOK, "/b", "/admin")
+	f.awaitStatus(http.StatusForbidden, "/b/admin", "/c")
+	f.awaitStatus(http.StatusOK, "/b", "/admin")
 	unpin()
 	tf.run("apply -auto-approve", "One atomic change deleted Route/b, Policy/mixed")
 
 	t.Log("a replacement deletes the route, and the policy is replaced with it")
-	tf.write(f.app("a"), policyBlock("a", on("a")))
+	tf.write(f.app("a"), policyBlock("a", forbidAdminOn("a")))
 	tf.run("apply -auto-approve")
 	unpin = f.pin("a")
 	f.fails("apply -auto-approve -replace=iapmesh_route.a -replace=iapmesh_policy.a", "has restored Policy/a.")
-	f.gets(http.StatusForbidden, "/a/admin")
+	f.awaitStatus(http.StatusForbidden, "/a/admin")
 	tf.run("apply -auto-approve", "1 added, 0 changed, 0 destroyed")
 	unpin()
 
@@ -206,19 +210,20 @@ func TestTerraformRestoresRouteForbidPolicies(t *testing.T) {
 	tf.write(f.app("b"), strings.Replace(policyBlock("a", forbidStatement("a", `== Route::"b"`, inAdminPath),
 		"depends_on = [iapmesh_route.b]"), `"a" {`, `"new" {`, 1))
 	command = f.fails("apply -auto-approve", "has restored Policy/a-restored-")
-	f.gets(http.StatusForbidden, "/a/admin", "/b/admin")
+	f.awaitStatus(http.StatusForbidden, "/a/admin", "/b/admin")
 	unpin()
 	f.shell(command)
 	tf.run("destroy -auto-approve")
-	f.lacks("route/a", "route/b", "policy/a")
+	f.checkDeleted("route/a", "route/b", "policy/a")
 }
 
 func TestTerraformRestoresForbidPolicyDeletedAfterFailure(t *testing.T) {
 	t.Parallel()
-	f := newFailedDeletions(t)
+	f := newFailedDeletionFixture(t)
 
-	// Nothing orders the two deletions, but the provisioner holds up the policy's until the other has failed.
-	// The first restored policy shows that moment.
+	// The deletions of the route and of the policy "late" have no dependency, so a provisioner delays the
+	// policy's deletion until the route's deletion has failed. It detects that moment by waiting until the
+	// policy "early" is restored.
 	wait := fmt.Sprintf(`resource "terraform_data" "wait" {
 		depends_on = [iapmesh_policy.late]
 		provisioner "local-exec" {
@@ -235,12 +240,12 @@ func TestTerraformRestoresForbidPolicyDeletedAfterFailure(t *testing.T) {
 
 	f.fails("destroy -auto-approve", "Policy/late was restored", "Its forbids also protect Route/",
 		"--delete route/a --delete policy/early --delete policy/late")
-	f.gets(http.StatusForbidden, "/a/admin", "/a/late")
+	f.awaitStatus(http.StatusForbidden, "/a/admin", "/a/late")
 }
 
 func TestTerraformReportsFailedForbidPolicyRestore(t *testing.T) {
 	t.Parallel()
-	f := newFailedDeletions(t)
+	f := newFailedDeletionFixture(t)
 
 	cedar := forbidStatement("admin", `== Route::"a"`, inAdminPath) +
 		`@id("permit") permit (principal in Group::"dev/finance", action, resource == Route::"a");` + "\n"

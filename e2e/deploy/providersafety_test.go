@@ -18,20 +18,21 @@ func (tf *terraform) write(parts ...string) {
 	harness.WriteFile(tf.t, filepath.Join(tf.dir, "main.tf"), usesProvider+strings.Join(parts, "\n"))
 }
 
-// as is the same directory with another profile.
+// as returns a copy of the Terraform runner that uses the same directory with another profile.
 func (tf *terraform) as(profile string) *terraform {
 	other := *tf
 	other.env = append(slices.Clone(tf.env), "IAPMESH_PROFILE="+profile)
 	return &other
 }
 
-// saysNothingOf must succeed without any of the texts.
+// saysNothingOf runs a Terraform command, and checks that it succeeds and that its output contains none of
+// the texts.
 func (tf *terraform) saysNothingOf(command string, texts ...string) {
 	tf.t.Helper()
 	out, err := tf.try(strings.Fields(command)...)
 	for _, text := range texts {
 		if err != nil || strings.Contains(out, text) {
-			tf.t.Errorf("terraform %s: failed (%v) or says %q:\n%s", command, err, text, out)
+			tf.t.Errorf("terraform %s: got error %v, want success and output without %q:\n%s", command, err, text, out)
 		}
 	}
 }
@@ -62,7 +63,8 @@ func (g guardedPaths) route(address, name, path string, lines ...string) string 
 		g.Hosts.Echo), `answer = { status = 200 }`, `identity_providers = ["dev"]`)...)
 }
 
-// parts returns routes for /part0 and so on. The prefix is only in their Terraform addresses.
+// parts returns n routes for the paths /part0, /part1 and so on. The prefix appears only in their Terraform
+// addresses.
 func (g guardedPaths) parts(prefix string, n int) string {
 	var all []string
 	for i := range n {
@@ -74,7 +76,7 @@ func (g guardedPaths) parts(prefix string, n int) string {
 func (g guardedPaths) hasParts(n int) {
 	g.T.Helper()
 	if got := strings.Count(g.Run("get", "routes", "-o", "name"), "part-"); got != n {
-		g.T.Fatalf("the mesh has %d of the routes, want %d", got, n)
+		g.T.Fatalf("the mesh has %d routes named part-*, want %d", got, n)
 	}
 }
 
@@ -84,6 +86,7 @@ func (g guardedPaths) keepsAnaOut(paths []string, steps func()) {
 	ana, region := g.Person("ana"), g.In("eu-west")
 	ana.SignsIn(region, g.Hosts.Echo)
 	ana.Asks(region, g.Hosts.Echo, "/", http.StatusOK)
+
 	denied := func() error {
 		for _, path := range paths {
 			if a, err := ana.Tries(region, g.Hosts.Echo, path); err != nil || a.Status != http.StatusForbidden {
@@ -103,12 +106,14 @@ func (g guardedPaths) keepsAnaOut(paths []string, steps func()) {
 		}
 		done <- err
 	}()
+
 	defer func() {
 		stop()
 		if err := <-done; err != nil {
-			g.T.Errorf("Ana was not denied throughout: %v", err)
+			g.T.Errorf("a request by Ana was not denied during the change: %v", err)
 		}
 	}()
+
 	steps()
 }
 
@@ -157,25 +162,26 @@ func TestTerraformRenamesAtomically(t *testing.T) {
 			"0 added, 8 changed, 0 destroyed")
 		tf.run("plan -detailed-exitcode", "No changes")
 
-		// References do not follow a schedule that also changes, so its old name stays until they are updated.
+		// References are not updated automatically when a schedule is both renamed and changed, so the old name
+		// stays until they are updated.
 		replaced := config("-2", schedule)
 		replaced[0] = block("schedule", "s", `name = "late"`, `time_zone = "UTC"`, `from = "12:00"`, `to = "20:00"`,
 			`lifecycle { create_before_destroy = true }`)
 		tf.write(replaced...)
 		tf.run("apply -auto-approve", "does not update the references", "0 added, 2 changed, 0 destroyed")
 
-		// The documented way to replace a route.
+		// Replace a route in the documented way, with create_before_destroy.
 		replaced[3] = strings.Replace(replaced[3], "allow =", "lifecycle { create_before_destroy = true }\nallow =", 1)
 		tf.write(replaced...)
 		tf.run("apply -auto-approve -replace=iapmesh_route.admin", "1 added, 0 changed, 1 destroyed")
 	})
 
 	if got := g.Run("get", "all", "-o", "name"); strings.Count(got, "-2\n") != 7 || strings.Contains(got, "/vault\n") {
-		t.Errorf("after the renames, the mesh has:\n%s", got)
+		t.Errorf("resources after the renames:\n%s\nwant 7 names that end in -2, and no route \"vault\"", got)
 	}
 }
 
-func TestTerraformDoesNotReuseANameWhoseRulesHaveMoved(t *testing.T) {
+func TestTerraformRefusesToReuseRenamedRouteNameInSameApply(t *testing.T) {
 	t.Parallel()
 	g := newGuardedPaths(t, harness.StartMesh(t))
 	const everybody = `allow = [{ authenticated = true }]`
@@ -185,6 +191,7 @@ func TestTerraformDoesNotReuseANameWhoseRulesHaveMoved(t *testing.T) {
 		return block("secret", address, `name = "token"`, `value_wo = "1"`, `value_wo_version = 1`)
 	}
 	g.tf.write(g.route("old", "vault", "/old", everybody), guard, secret("old"))
+
 	g.tf.run("apply -auto-approve", "3 added")
 
 	g.tf.write(g.route("old", "legacy", "/old", everybody), g.route("new", "vault", "/new", everybody), guard,
@@ -236,7 +243,7 @@ func TestTerraformAddressChangeKeepsResources(t *testing.T) {
 	other.run("apply -auto-approve", "If Terraform deletes it first", "its requests go to Route/echo",
 		"1 added, 0 changed, 1 destroyed")
 
-	// An import cannot take ownership, but it can delete.
+	// An import alone does not take ownership of a resource, but it does let Terraform delete the resource.
 	other.write(g.route("imported", "part-0", "/part0", onlyFinance, `title = "New"`),
 		"import {\nto = iapmesh_route.imported\nid = \"part-0\"\n}")
 	other.run("plan", "This plan deletes Route/part-0, although another address keeps it")
@@ -246,7 +253,7 @@ func TestTerraformAddressChangeKeepsResources(t *testing.T) {
 	g.hasParts(0)
 }
 
-func TestTerraformOwnershipWithReleasedState(t *testing.T) {
+func TestTerraformStateFromOlderReleaseRespectsNewOwner(t *testing.T) {
 	t.Parallel()
 	withReleases(t, releasedStateRespectsNewOwner)
 }
@@ -265,7 +272,7 @@ func releasedStateRespectsNewOwner(t *testing.T, program string) {
 	g.hasParts(1)
 }
 
-func TestTerraformWithReleasedLeader(t *testing.T) {
+func TestTerraformAddressChangeKeepsRoutesWithReleasedLeader(t *testing.T) {
 	t.Parallel()
 	g := newGuardedPaths(t, harness.StartMeshOf(t, harness.Released(t)))
 
@@ -277,7 +284,7 @@ func TestTerraformWithReleasedLeader(t *testing.T) {
 	g.tf.run("plan -detailed-exitcode", "No changes")
 }
 
-func TestTerraformWithV04Leader(t *testing.T) {
+func TestTerraformWarnsThatV04LeaderCannotRecordOwners(t *testing.T) {
 	t.Parallel()
 	g := newGuardedPaths(t, harness.StartMeshOf(t, harness.Release04(t)))
 	tf := g.tf
@@ -304,6 +311,7 @@ func TestTerraformPlanShowsTheDryRun(t *testing.T) {
 	secret := func(address string) string {
 		return block("secret", address, `name = "token"`, `value_wo = "s3cret"`, `value_wo_version = 1`)
 	}
+
 	tf.write(g.parts("a", 3), secret("first"))
 	tf.saysNothingOf("apply -auto-approve", "overwrit")
 	tf.saysNothingOf("plan", "Warning")
@@ -321,9 +329,10 @@ func TestTerraformPlanShowsTheDryRun(t *testing.T) {
 			"The leader cannot check Route/unknown yet", "known only during the apply: title",
 			"The apply will overwrite the existing secret token")
 	}
+
 	tf.run("apply -auto-approve -target=iapmesh_secret.second", "has overwritten the existing secret token")
 
-	// A plan that only creates passes without a profile, and without a leader.
+	// A plan that only creates resources succeeds without a profile, and without a leader.
 	fresh := newGuardedPaths(t, g.DevMesh).tf
 	fresh.write(g.parts("a", 2), secret("first"))
 	g.Stop()
@@ -333,7 +342,8 @@ func TestTerraformPlanShowsTheDryRun(t *testing.T) {
 	out, err := fresh.as("not-yet").try("plan")
 	warnings := strings.Count(out, "Warning: ") - strings.Count(out, "Warning: Provider development overrides")
 	if err != nil || warnings != 1 {
-		t.Errorf("plan without a profile: %v, with %d warnings, want 1:\n%s", err, warnings, out)
+		t.Errorf("plan without a profile: got error %v and %d warnings, want success with 1 warning:\n%s",
+			err, warnings, out)
 	}
-	fresh.says("plan", out, []string{"3 to add", "expected if this run creates the mesh", "not-yet.json does not"})
+	fresh.checkOutput("plan", out, []string{"3 to add", "expected if this run creates the mesh", "not-yet.json does not"})
 }

@@ -25,9 +25,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// TestInstalledMeshSurvivesLossOfAnyMachine types the commands and answers of docs/install.md on three hosts,
-// and then loses each host in turn. The first host never returns, and the second administrator goes on to
-// follow docs/runbooks/lost-node.md and docs/add-region.md.
+// TestInstalledMeshSurvivesLossOfAnyMachine enters the commands and answers from docs/install.md on three
+// hosts, and then crashes each host in turn. The first host never returns, and the second administrator
+// then follows docs/runbooks/lost-node.md and docs/add-region.md.
 func TestInstalledMeshSurvivesLossOfAnyMachine(t *testing.T) {
 	t.Parallel()
 	g := newGuideMesh(t)
@@ -49,7 +49,7 @@ func TestInstalledMeshSurvivesLossOfAnyMachine(t *testing.T) {
 	g.survivesLossOf(first, second)
 	second.follows(verify[1])
 	g.opensConsoleAt(second)
-	second.writesOff(first)
+	second.removeLostNode(first)
 	g.replacesFirstMachine(second)
 
 	g.addsRegion(second)
@@ -62,7 +62,7 @@ const (
 
 // guideMesh is the mesh that docs/install.md builds.
 type guideMesh struct {
-	*newcomer
+	*installGuideUser
 	network  *hosts.Network
 	machines []*guideMachine
 }
@@ -71,10 +71,10 @@ func newGuideMesh(t *testing.T) *guideMesh {
 	t.Helper()
 	addresses := []string{"10.1.0.1", "10.2.0.1", "10.3.0.1"}
 	g := &guideMesh{
-		newcomer: &newcomer{t: t, dir: t.TempDir(), domain: "example.localhost"},
-		network:  runHosts(t, append(addresses, officeAddress, newRegionAddress, replacementAddress)...),
+		installGuideUser: &installGuideUser{t: t, dir: t.TempDir(), domain: "example.localhost"},
+		network:          runHosts(t, append(addresses, officeAddress, newRegionAddress, replacementAddress)...),
 	}
-	g.prepares(func() (net.Listener, error) { return g.network.Host(officeAddress).Listen(0) }, officeAddress)
+	g.prepareGuide(func() (net.Listener, error) { return g.network.Host(officeAddress).Listen(0) }, officeAddress)
 	must.Do(t, os.WriteFile(filepath.Join(g.dir, "iapmesh"), []byte(inOwnFolders), 0o755))
 
 	for i, address := range addresses {
@@ -84,7 +84,7 @@ func newGuideMesh(t *testing.T) *guideMesh {
 }
 
 func (g *guideMesh) newMachine(name, address string) *guideMachine {
-	m := &guideMachine{newcomer: g.newcomer, name: name, address: address, host: g.network.Host(address),
+	m := &guideMachine{installGuideUser: g.installGuideUser, name: name, address: address, host: g.network.Host(address),
 		home: g.t.TempDir()}
 	must.Do(g.t, harness.Exec("cp", filepath.Join(g.dir, "apps.crt"), filepath.Join(g.dir, "apps.key"), m.home))
 	return m
@@ -97,7 +97,7 @@ func (g *guideMesh) installsThreeNodes() {
 	first.eventually("cat /etc/iapmesh/mesh.yaml", ", region: main")
 	keys := first.eventually("iapmesh get keys", "exhausted")
 	if !regexp.MustCompile(`\A.*\nsetup +exhausted .*\n\z`).Match(keys) {
-		g.t.Errorf("setup left a usable key behind:\n%s", keys)
+		g.t.Errorf("keys after setup:\n%s\nwant only the key \"setup\", exhausted", keys)
 	}
 
 	section, blocks := guideSection(g.t, "install.md", moreNodesHeading, 2)
@@ -105,19 +105,19 @@ func (g *guideMesh) installsThreeNodes() {
 	key := regexp.MustCompile(`iapk_\w+`).FindString(shown)
 	join := regexp.MustCompile(`iapmesh setup --join[^\r]*`).FindString(shown)
 	if key == "" || join == "" || !strings.Contains(blocks[1], join+" --console\n") {
-		g.t.Fatalf("expected a key and the guide's join command:\n%s", shown)
+		g.t.Fatalf("the output lacks a provisioning key or the join command that the guide shows:\n%s", shown)
 	}
 	if !strings.HasSuffix(first.nodeYAML(), ownSettings) {
-		g.t.Fatalf("setup --open lost settings:\n%s", first.nodeYAML())
+		g.t.Fatalf("node.yaml lost the user's own settings after setup --open:\n%s", first.nodeYAML())
 	}
 
-	for i, here := range []*strings.Replacer{
-		strings.NewReplacer("iapk_…", key, "10.2.0.1", ""), // Enter accepts the address that the mesh sees
+	for i, fillIn := range []*strings.Replacer{
+		strings.NewReplacer("iapk_…", key, "10.2.0.1", ""), // an empty answer accepts the default: the address that the mesh sees
 		strings.NewReplacer("iapk_…", key, "10.2.0.1", "10.3.0.1", "us-east", "ap-south", "ctl-2", "ctl-3"),
 	} {
 		var answers []harness.Exchange
 		for _, row := range guideAnswer.FindAllStringSubmatch(section, -1) {
-			answers = append(answers, harness.Exchange{Prompt: row[1], Answer: here.Replace(row[2])})
+			answers = append(answers, harness.Exchange{Prompt: row[1], Answer: fillIn.Replace(row[2])})
 		}
 
 		m := g.machines[i+1]
@@ -125,14 +125,14 @@ func (g *guideMesh) installsThreeNodes() {
 		shown := m.follows(blocks[1], answers...)
 		ports := fmt.Sprintf("%s:7443 (TCP), %[1]s:7946 (TCP), %[1]s:7946 (UDP)", m.address)
 		if strings.Contains(shown, key[22:40]) || strings.Contains(shown, "warning") || !strings.Contains(shown, ports) {
-			g.t.Errorf("setup showed the key or a warning, or did not check the ports:\n%s", shown)
+			g.t.Errorf("output of setup --join:\n%s\nwant no key, no warning, and a check of the ports %s", shown, ports)
 		}
 	}
 
 	first.awaitsVoters(3)
 	for _, m := range g.machines {
 		m.follows("rm -f /etc/iapmesh/join.key")
-		first.eventually("iapmesh status -o json", `"`+m.address+`:443"`) // advertise.proxy
+		first.eventually("iapmesh status -o json", `"`+m.address+`:443"`) // the proxy's advertised address
 		g.signsInAt(m)
 		g.opensConsoleAt(m)
 	}
@@ -151,12 +151,12 @@ func (g *guideMesh) removesSinglePointsOfFailure() {
 // signsInAt signs in with a new browser, for which DNS resolves both host names to the machine.
 func (g *guideMesh) signsInAt(m *guideMachine) {
 	g.t.Helper()
-	g.signsIn(g.browserAt(m), time.Now())
+	g.signInToApp(g.browserAt(m), time.Now())
 }
 
 func (g *guideMesh) opensConsoleAt(m *guideMachine) {
 	g.t.Helper()
-	g.opensConsole(g.browserAt(m), m.eventually("cat /etc/iapmesh/console.crt"))
+	g.signInToConsole(g.browserAt(m), m.eventually("cat /etc/iapmesh/console.crt"))
 }
 
 func (g *guideMesh) browserAt(m *guideMachine) dev.Config {
@@ -165,10 +165,10 @@ func (g *guideMesh) browserAt(m *guideMachine) dev.Config {
 	}}
 }
 
-// survivesLossOf crashes a machine and drops its packets, then checks sign-in, the application, the audit log
-// and administration on the others.
+// survivesLossOf crashes a machine and drops its packets. It then checks that sign-in, the application, the
+// audit log and administration still work on the other machines.
 func (g *guideMesh) survivesLossOf(lost, admin *guideMachine) {
-	g.t.Logf("losing %s", lost.name)
+	g.t.Logf("crashing the machine %s", lost.name)
 	survivors := slices.DeleteFunc(slices.Clone(g.machines), func(m *guideMachine) bool { return m == lost })
 	query := "iapmesh query audit -o json --decision allow --node " + lost.name + " --aggregator "
 
@@ -197,8 +197,8 @@ func (g *guideMesh) survivesLossOf(lost, admin *guideMachine) {
 	})
 }
 
-// verifiesAuditWithout checks that this machine still proves all records that it proved before the loss. The
-// command itself exits with status 1, because nobody knows where the crashed node's log ends.
+// verifiesAuditWithout checks that this machine can still verify all audit records that it verified before
+// the loss. The command itself exits with status 1, because the end of the crashed node's log is unknown.
 func (m *guideMachine) verifiesAuditWithout(lost *guideMachine, before *collect.Proof) error {
 	out, failure := m.output("iapmesh verify audit -o json --aggregator " + m.name)
 	var proof collect.Proof
@@ -224,8 +224,9 @@ func (m *guideMachine) verifiesAuditWithout(lost *guideMachine, before *collect.
 	return nil
 }
 
-// writesOff removes a permanently lost node and accepts the unknown end of its log, as the runbooks describe.
-func (m *guideMachine) writesOff(lost *guideMachine) {
+// removeLostNode removes a permanently lost node and accepts that the end of its audit log is unknown, as
+// the runbooks describe.
+func (m *guideMachine) removeLostNode(lost *guideMachine) {
 	m.eventually("iapmesh delete node " + lost.name + " --reason lost --accept-loss")
 
 	var proof collect.Proof
@@ -236,7 +237,7 @@ func (m *guideMachine) writesOff(lost *guideMachine) {
 
 func (m *guideMachine) awaitsVoters(count int) {
 	m.t.Helper()
-	harness.Eventually(m.t, 2*time.Minute, "the control nodes vote", func() error {
+	harness.Eventually(m.t, 2*time.Minute, "the mesh has the expected number of live voters", func() error {
 		out, err := m.output("iapmesh status -o json")
 		var status iapmeshv1.Status
 		if err := errors.Join(err, protojson.UnmarshalOptions{DiscardUnknown: true}.Unmarshal(out, &status)); err != nil {

@@ -25,23 +25,25 @@ stop_delay: 2s # with 0s, a request on a connection that was just opened can be 
 tls: {certificates: [{cert_file: /etc/iapmesh/app.pem, key_file: /etc/iapmesh/app-key.pem}]}
 `
 
-// TestRelease installs the package that `make release` built on a Debian of its own, with systemd. It runs a node,
-// upgrades, and removes the package.
+// TestRelease installs the package that `make release` built in a Debian container with systemd. It runs a
+// node, upgrades the package, and removes it.
 func TestRelease(t *testing.T) {
 	dist := os.Getenv("IAPMESH_RELEASE")
 	if dist == "" {
 		t.Skip("make e2e-release runs this test")
 	}
+
 	sums := exec.Command("sha256sum", "--check", "--quiet", "SHA256SUMS")
 	sums.Dir = dist
 	if out, err := sums.CombinedOutput(); err != nil {
-		t.Fatalf("checksums: %v: %s", err, out)
+		t.Fatalf("verify SHA256SUMS of the release: %v: %s", err, out)
 	}
+
 	m := bootDebian(t, os.Getenv("IAPMESH_DEBIAN"))
 	for name, from := range map[string]string{"previous": os.Getenv("IAPMESH_PREVIOUS"), "next": dist} {
 		found, err := filepath.Glob(filepath.Join(from, "*_amd64.deb"))
 		if err != nil || len(found) != 1 {
-			t.Fatalf("packages in %q: %q, %v", from, found, err)
+			t.Fatalf("packages in %q = %q (error: %v), want exactly one", from, found, err)
 		}
 		deb, err := os.ReadFile(found[0])
 		if err != nil {
@@ -49,13 +51,15 @@ func TestRelease(t *testing.T) {
 		}
 		m.write("root/"+name+".deb", deb)
 	}
-	m.does("dpkg --install /root/previous.deb")
-	if got := m.does("systemctl is-active iapmesh || true"); got != "inactive" {
-		t.Errorf("before it is configured, the unit is %s", got)
+
+	m.runShell("dpkg --install /root/previous.deb")
+	if got := m.runShell("systemctl is-active iapmesh || true"); got != "inactive" {
+		t.Errorf("state of the systemd unit before it is configured = %s, want inactive", got)
 	}
-	previous := m.does("iapmesh --version")
+
+	previous := m.runShell("iapmesh --version")
 	if !strings.HasPrefix(previous, "iapmesh version v") {
-		t.Errorf("%s", previous)
+		t.Errorf("iapmesh --version = %q, want the prefix \"iapmesh version v\"", previous)
 	}
 
 	authority, err := ca.Open(t.TempDir())
@@ -65,58 +69,64 @@ func TestRelease(t *testing.T) {
 	if _, _, err := authority.WriteLeaf(filepath.Join(m.root, "etc/iapmesh"), "app", "app.localhost"); err != nil {
 		t.Fatal(err)
 	}
+
 	m.write("etc/iapmesh/node.yaml", []byte(releasedNode))
-	m.does("chgrp iapmesh /etc/iapmesh/*.pem && chmod 640 /etc/iapmesh/*.pem")
-	m.does("cd /var/lib/iapmesh && HOME=/tmp runuser -u iapmesh -- iapmesh init --config /etc/iapmesh/node.yaml " +
+	m.runShell("chgrp iapmesh /etc/iapmesh/*.pem && chmod 640 /etc/iapmesh/*.pem")
+	m.runShell("cd /var/lib/iapmesh && HOME=/tmp runuser -u iapmesh -- iapmesh init --config /etc/iapmesh/node.yaml " +
 		"--trust-domain mesh.example.com --bootstrap-key-file /tmp/bootstrap.key --profile-out /tmp/admin.json")
-	m.does("systemctl enable --now iapmesh")
-	first := m.serves()
-	if got := m.does("stat -c %U /proc/" + first); got != "iapmesh" {
-		t.Errorf("the node runs as %s", got)
+
+	m.runShell("systemctl enable --now iapmesh")
+	first := m.awaitNodePID()
+	if got := m.runShell("stat -c %U /proc/" + first); got != "iapmesh" {
+		t.Errorf("the node runs as the user %s, want iapmesh", got)
 	}
 
-	stop := m.requests()
-	m.does("dpkg --install /root/next.deb")
-	if m.serves() == first || m.does("iapmesh --version") == previous {
-		t.Error("after an upgrade, the old program still runs")
+	stop := m.startRequests()
+	m.runShell("dpkg --install /root/next.deb")
+	if m.awaitNodePID() == first || m.runShell("iapmesh --version") == previous {
+		t.Error("the process ID or the version did not change after the upgrade, want the new binary to run")
 	}
 	stop()
+
 	head, err := exec.Command("git", "rev-parse", "HEAD").Output()
-	if got := m.does("iapmesh --version"); err != nil || !strings.HasSuffix(got+"\n", " commit "+string(head)) {
-		t.Errorf("the package prints %q, and was built from %s (%v)", got, head, err)
+	if got := m.runShell("iapmesh --version"); err != nil || !strings.HasSuffix(got+"\n", " commit "+string(head)) {
+		t.Errorf("iapmesh --version = %q, want it to end with the commit %s (git error: %v)", got, head, err)
 	}
-	if text := m.does("cat /etc/iapmesh/node.yaml"); text != strings.TrimSpace(releasedNode) {
-		t.Errorf("after an upgrade, node.yaml is %s", text)
+	if text := m.runShell("cat /etc/iapmesh/node.yaml"); text != strings.TrimSpace(releasedNode) {
+		t.Errorf("node.yaml after the upgrade = %q, want it unchanged", text)
 	}
 
-	m.does("dpkg --remove iapmesh")
-	if got := m.does("systemctl is-active iapmesh || true; ls -d /var/lib/iapmesh"); got != "inactive\n/var/lib/iapmesh" {
-		t.Errorf("after the removal: %s", got)
+	m.runShell("dpkg --remove iapmesh")
+	if got := m.runShell("systemctl is-active iapmesh || true; ls -d /var/lib/iapmesh"); got != "inactive\n/var/lib/iapmesh" {
+		t.Errorf("unit state and data directory after removal = %q, want inactive and /var/lib/iapmesh kept", got)
 	}
-	m.does("dpkg --purge iapmesh && [ ! -e /var/lib/iapmesh ]")
+	m.runShell("dpkg --purge iapmesh && [ ! -e /var/lib/iapmesh ]")
 }
 
-// TestReleaseImage checks the image's user, which the chart sets too, and the authorities that it trusts.
-func TestReleaseImage(t *testing.T) {
+// TestReleaseImageRunsAsNonRootWithoutLocalCAs checks the image's user, which the chart also sets, and that
+// the image trusts no CA that is local to the build machine.
+func TestReleaseImageRunsAsNonRootWithoutLocalCAs(t *testing.T) {
 	harness.NeedsReleaseTools(t, "skopeo")
 	root, user := unpackImage(t)
 	if _, err := os.Stat(filepath.Join(root, "usr/bin/iapmesh")); err != nil || user != "65532:65532" {
-		t.Errorf("the image runs as %q: %v", user, err)
+		t.Errorf("image user = %q, stat of usr/bin/iapmesh: %v; want 65532:65532 and an existing binary", user, err)
 	}
 }
 
-// unpackImage unpacks the released image, and returns its directory and the user that it names.
+// unpackImage unpacks the released image, and returns its root directory and its configured user. It fails
+// the test if the image trusts a CA that is local to this machine.
 func unpackImage(t *testing.T) (root, user string) {
 	t.Helper()
 	dir := t.TempDir()
 	root = t.TempDir()
 	found, err := filepath.Glob(filepath.Join(os.Getenv("IAPMESH_RELEASE"), "*.oci.tar"))
 	if err != nil || len(found) != 1 {
-		t.Fatalf("images %q, %v", found, err)
+		t.Fatalf("OCI archives in the release = %q (error: %v), want exactly one", found, err)
 	}
 	if err := harness.Exec("skopeo", "copy", "oci-archive:"+found[0], "dir:"+dir); err != nil {
 		t.Fatal(err)
 	}
+
 	type blob struct{ Digest string }
 	var manifest struct {
 		Config blob
@@ -133,12 +143,14 @@ func unpackImage(t *testing.T) (root, user string) {
 			t.Fatal(err)
 		}
 	}
+
 	read("manifest.json", &manifest)
 	read(manifest.Config.Digest, &config)
 	layer := filepath.Join(dir, strings.TrimPrefix(manifest.Layers[0].Digest, "sha256:"))
 	if err := errors.Join(os.Chmod(root, 0o755), harness.Exec("tar", "-C", root, "-xpf", layer)); err != nil {
 		t.Fatal(err)
 	}
+
 	trusted, err := os.ReadFile(filepath.Join(root, "etc/ssl/certs/ca-certificates.crt"))
 	own, err2 := filepath.Glob("/usr/local/share/ca-certificates/*.crt")
 	if err := errors.Join(err, err2); err != nil {
@@ -146,7 +158,7 @@ func unpackImage(t *testing.T) (root, user string) {
 	}
 	for _, path := range own {
 		if authority, err := os.ReadFile(path); err != nil || bytes.Contains(trusted, bytes.TrimSpace(authority)) {
-			t.Errorf("the image trusts an authority that only this machine trusts: %s, %v", path, err)
+			t.Errorf("the image trusts this machine's local CA %s, want it left out (read error: %v)", path, err)
 		}
 	}
 	return root, config.Config.User
@@ -155,16 +167,17 @@ func unpackImage(t *testing.T) (root, user string) {
 // debian is a container with systemd and no network.
 type debian struct {
 	t          *testing.T
-	root, init string // its directory, and the id of its first process
+	root, init string // the container's root directory, and the PID of its init process
 }
 
-// bootDebian starts the system in an archive.
+// bootDebian unpacks a Debian root file system from an archive, and boots it with systemd-nspawn.
 func bootDebian(t *testing.T, archive string) *debian {
 	t.Helper()
 	m := &debian{t: t, root: t.TempDir()}
 	if out, err := exec.Command("tar", "-C", m.root, "-xf", archive).CombinedOutput(); err != nil {
 		t.Fatalf("unpack %q: %v: %s", archive, err, out)
 	}
+
 	var log bytes.Buffer
 	nspawn := exec.Command("systemd-nspawn", "--directory", m.root, "--boot", "--register=no", "--keep-unit",
 		"--private-network", "--quiet", "--console=pipe")
@@ -172,6 +185,7 @@ func bootDebian(t *testing.T, archive string) *debian {
 	if err := nspawn.Start(); err != nil {
 		harness.Lacks(t, err.Error())
 	}
+
 	t.Cleanup(func() {
 		if m.init != "" {
 			_ = exec.Command("nsenter", "-t", m.init, "-a", "systemctl", "poweroff").Run()
@@ -179,10 +193,11 @@ func bootDebian(t *testing.T, archive string) *debian {
 			_ = nspawn.Process.Kill()
 		}
 		if err := nspawn.Wait(); t.Failed() {
-			t.Logf("the container ended: %v\n%s", err, &log)
+			t.Logf("the container exited with error %v; its output:\n%s", err, &log)
 		}
 	})
-	harness.Eventually(t, time.Minute, "systemd runs", func() error {
+
+	harness.Eventually(t, time.Minute, "systemd has finished booting the container", func() error {
 		children, err := exec.Command("pgrep", "-P", strconv.Itoa(nspawn.Process.Pid)).Output()
 		pid := strings.TrimSpace(string(children))
 		if err != nil || pid == "" {
@@ -198,28 +213,28 @@ func bootDebian(t *testing.T, archive string) *debian {
 	return m
 }
 
-// does runs a shell command in the container, and returns what it prints.
-func (m *debian) does(command string) string {
+// runShell runs a shell command in the container, and returns its output.
+func (m *debian) runShell(command string) string {
 	m.t.Helper()
 	out, err := exec.Command("nsenter", "-t", m.init, "-a", "sh", "-ec", command).CombinedOutput()
 	if err != nil {
 		journal, _ := exec.Command("nsenter", "-t", m.init, "-a", "journalctl", "-n", "40", "-u", "iapmesh").Output()
-		m.t.Fatalf("%s: %v: %s\n%s", command, err, out, journal)
+		m.t.Fatalf("command %q failed in the container: %v: %s\njournal:\n%s", command, err, out, journal)
 	}
 	return strings.TrimSpace(string(out))
 }
 
-// serves waits until the node is ready, and returns the id of its process.
-func (m *debian) serves() string {
+// awaitNodePID waits until the node is ready, and returns its process ID.
+func (m *debian) awaitNodePID() string {
 	m.t.Helper()
-	m.does("for i in $(seq 60); do iapmesh status --profile /tmp/admin.json >/dev/null 2>&1 && exit; sleep 1; done; " +
+	m.runShell("for i in $(seq 60); do iapmesh status --profile /tmp/admin.json >/dev/null 2>&1 && exit; sleep 1; done; " +
 		"iapmesh status --profile /tmp/admin.json")
-	return m.does("systemctl show --property MainPID --value iapmesh")
+	return m.runShell("systemctl show --property MainPID --value iapmesh")
 }
 
-// requests sends requests to the node until the returned function is called. Each must get an answer of the node
-// within some seconds, if the client tries again as long as nothing listens.
-func (m *debian) requests() (stop func()) {
+// startRequests sends requests to the node until the returned function is called. The client retries while
+// the connection is refused, and each request must get a response from the node within several seconds.
+func (m *debian) startRequests() (stop func()) {
 	done, ended := make(chan struct{}), make(chan int)
 	go func() {
 		n := 0
@@ -234,7 +249,7 @@ func (m *debian) requests() (stop func()) {
 				"--retry", "15", "--retry-delay", "1", "--retry-connrefused",
 				"https://127.0.0.1/").CombinedOutput()
 			if err != nil || !strings.HasSuffix(string(out), "404") {
-				m.t.Errorf("during the upgrade: %v: %s", err, out)
+				m.t.Errorf("request during the upgrade: got error %v and output %q, want status 404", err, out)
 				return
 			}
 			n++
@@ -243,7 +258,7 @@ func (m *debian) requests() (stop func()) {
 	return func() {
 		close(done)
 		if n := <-ended; n < 3 {
-			m.t.Errorf("only %d requests were answered during the upgrade", n)
+			m.t.Errorf("%d requests were answered during the upgrade, want at least 3", n)
 		}
 	}
 }

@@ -22,7 +22,8 @@ const (
 	providerPage = "cmd/terraform-provider-iapmesh/docs/index.md"
 )
 
-// customer is a Debian without a network. The repository and both registries answer on its loopback.
+// customer is a Debian container without a network. The package repository and the Terraform and OpenTofu
+// registries are served on its loopback interface.
 type customer struct {
 	*debian
 	previous, next signedRelease
@@ -38,6 +39,7 @@ func newCustomer(t *testing.T, previous, next signedRelease) *customer {
 	if err := errors.Join(err, err2); err != nil {
 		t.Fatal(err)
 	}
+
 	leaf, err := authority.Leaf(names...)
 	var listener net.Listener
 	err2 = host.Do(func() (err error) {
@@ -47,15 +49,17 @@ func newCustomer(t *testing.T, previous, next signedRelease) *customer {
 	if err := errors.Join(err, err2); err != nil {
 		t.Fatal(err)
 	}
+
 	mux := c.registry()
 	mux.Handle("/", http.FileServer(http.Dir(c.served+"/repository")))
-	(&newcomer{t: t}).serves(listener, &tls.Config{Certificates: []tls.Certificate{leaf}}, mux)
+	(&installGuideUser{t: t}).startServer(listener, &tls.Config{Certificates: []tls.Certificate{leaf}}, mux)
+
 	c.write("etc/hosts", []byte("127.0.0.1 localhost "+strings.Join(names, " ")+"\n"))
 	c.write("etc/ssl/certs/ca-certificates.crt", authority.CertPEM())
 	return c
 }
 
-// registry offers the files of dist/registry by the protocol of
+// registry serves the files in dist/registry, using the provider registry protocol:
 // https://developer.hashicorp.com/terraform/internals/provider-registry-protocol.
 func (c *customer) registry() *http.ServeMux {
 	name := "terraform-provider-iapmesh_" + c.next.semantic
@@ -71,8 +75,10 @@ func (c *customer) registry() *http.ServeMux {
 	before, _, found := strings.Cut(string(sums), "  "+name+"_linux_amd64.zip\n")
 	if err := errors.Join(err, err2, err3, err4, json.Unmarshal(text, &manifest)); err != nil || !found ||
 		!strings.Contains(string(sums), name+"_manifest.json\n") {
-		c.t.Fatalf("the provider's release: %v\n%s", err, sums)
+		c.t.Fatalf("read the provider's release files: got error %v, want no error and a SHA256SUMS that lists the linux_amd64 zip and the manifest:\n%s",
+			err, sums)
 	}
+
 	values := strings.NewReplacer("$VERSION", c.next.semantic, "$NAME", name, "$KEY", string(armor),
 		"$PROTOCOLS", string(manifest.Metadata.Protocols), "$SUM", before[len(before)-64:])
 	mux := http.NewServeMux()
@@ -95,50 +101,55 @@ func (c *customer) registry() *http.ServeMux {
 	return mux
 }
 
-// try runs commands in root's home, with none of this machine's variables.
+// try runs a script in root's home directory in the container, without this machine's environment
+// variables.
 func (c *customer) try(script string) (string, error) {
 	out, err := exec.Command("nsenter", "-t", c.init, "-a", "env", "-i", "-C", "/root", "HOME=/root",
 		"PATH=/usr/sbin:/usr/bin", "CHECKPOINT_DISABLE=1", "bash", "-eo", "pipefail", "-c", script).CombinedOutput()
 	return strings.Join(strings.Fields(string(out)), " "), err
 }
 
-func (c *customer) sees(script, want string) {
+func (c *customer) expectOutput(script, want string) {
 	c.t.Helper()
 	if out, err := c.try(script); err != nil || !strings.Contains(out, want) {
-		c.t.Fatalf("%s: want %q, got %v: %s", script, want, err, out)
+		c.t.Fatalf("script %q: got error %v and output %q, want success and output that contains %q",
+			script, err, out, want)
 	}
 }
 
 func (c *customer) refuses(script, why string) {
 	c.t.Helper()
 	if out, err := c.try(script); err == nil || !strings.Contains(out, why) {
-		c.t.Errorf("%s: want a failure with %q, got %v: %s", script, why, err, out)
+		c.t.Errorf("script %q: got error %v and output %q, want a failure that contains %q", script, err, out, why)
 	}
 }
 
-// gets copies files of this machine to a place in the container.
-func (c *customer) gets(to string, files ...string) {
+// copyIn copies files from this machine to a path in the container.
+func (c *customer) copyIn(to string, files ...string) {
 	c.t.Helper()
 	if err := harness.Exec("cp", append(append([]string{"-rL"}, files...), filepath.Join(c.root, to))...); err != nil {
 		c.t.Fatal(err)
 	}
 }
 
-// runs checks that the installed program is that of a release.
-func (c *customer) runs(r signedRelease) {
+// checkInstalled checks that the installed binary is the given release's, that it runs, and that its
+// service is not enabled.
+func (c *customer) checkInstalled(r signedRelease) {
 	c.t.Helper()
 	if err := harness.Exec("cmp", c.root+"/usr/bin/iapmesh", r.dir+"/iapmesh-linux-amd64"); err != nil {
-		c.t.Error(err)
+		c.t.Errorf("the installed binary differs from the release's binary: %v", err)
 	}
-	c.sees("runuser -u iapmesh iapmesh version; systemctl is-enabled iapmesh || true", "disabled")
+	c.expectOutput("runuser -u iapmesh iapmesh version; systemctl is-enabled iapmesh || true", "disabled")
 }
 
 func (c *customer) verifiesChecksums() {
 	for _, name := range []string{"SHA256SUMS", "SHA256SUMS.sig", "iapmesh.asc", "iapmesh-linux-amd64"} {
-		c.gets("root", filepath.Join(c.served, name))
+		c.copyIn("root", filepath.Join(c.served, name))
 	}
+
 	commands := pageExample(c.t, installPage, "### Signed checksums", "sh")
-	c.sees(commands, "iapmesh-linux-amd64: OK")
+	c.expectOutput(commands, "iapmesh-linux-amd64: OK")
+
 	damage(c.t, c.root+"/root/iapmesh-linux-amd64")
 	c.refuses(commands, "iapmesh-linux-amd64: FAILED")
 	c.refuses("sha256sum iapmesh-linux-amd64 >SHA256SUMS\n"+commands, "BAD signature")
@@ -146,11 +157,11 @@ func (c *customer) verifiesChecksums() {
 
 func (c *customer) installsWithApt() {
 	commands := pageExample(c.t, installPage, "### apt", "sh")
-	c.sees("rm -f /etc/apt/sources.list /etc/apt/sources.list.d/* /etc/apt/apt.conf.d/*proxy*", "")
-	c.sees(strings.ReplaceAll(commands, "1.2.3", c.previous.packaged), "Setting up iapmesh")
-	c.runs(c.previous)
-	c.sees("apt-get update --error-on=any; apt-get upgrade -y", "1 upgraded")
-	c.runs(c.next)
+	c.expectOutput("rm -f /etc/apt/sources.list /etc/apt/sources.list.d/* /etc/apt/apt.conf.d/*proxy*", "")
+	c.expectOutput(strings.ReplaceAll(commands, "1.2.3", c.previous.packaged), "Setting up iapmesh")
+	c.checkInstalled(c.previous)
+	c.expectOutput("apt-get update --error-on=any; apt-get upgrade -y", "1 upgraded")
+	c.checkInstalled(c.next)
 
 	damage(c.t, c.served+"/repository/apt/pool/*")
 	c.refuses("apt-get clean; apt-get install -y --reinstall iapmesh", "Hash Sum mismatch")
@@ -159,13 +170,13 @@ func (c *customer) installsWithApt() {
 
 func (c *customer) installsWithDNF() {
 	commands := pageExample(c.t, installPage, "### dnf", "sh")
-	// Debian's dnf has neither this directory nor a release.
-	c.sees("mkdir -p /etc/yum.repos.d /etc/dnf/vars; echo 12 >/etc/dnf/vars/releasever", "")
-	c.sees(strings.ReplaceAll(commands, "1.2.3", c.previous.packaged), "Complete!")
-	c.runs(c.previous)
-	c.sees("dnf upgrade -y", "Upgraded:")
-	c.runs(c.next)
-	c.sees("dnf remove -y iapmesh; [ ! -e /usr/bin/iapmesh ]; ls -d /var/lib/iapmesh", "Removed:")
+	// Debian's dnf package creates neither the repository directory nor the releasever variable.
+	c.expectOutput("mkdir -p /etc/yum.repos.d /etc/dnf/vars; echo 12 >/etc/dnf/vars/releasever", "")
+	c.expectOutput(strings.ReplaceAll(commands, "1.2.3", c.previous.packaged), "Complete!")
+	c.checkInstalled(c.previous)
+	c.expectOutput("dnf upgrade -y", "Upgraded:")
+	c.checkInstalled(c.next)
+	c.expectOutput("dnf remove -y iapmesh; [ ! -e /usr/bin/iapmesh ]; ls -d /var/lib/iapmesh", "Removed:")
 
 	damage(c.t, c.served+"/repository/rpm/*.rpm")
 	c.refuses("dnf install -y iapmesh", "checksum doesn't match")
@@ -189,9 +200,10 @@ func tofuClient() providerClient {
 	return providerClient{os.Getenv("IAPMESH_CLIENTS") + "/bin/tofu", ".tofurc"}
 }
 
-// installsProvider takes each way of the provider's page. The provider must then run.
+// installsProvider installs the provider by each method that its documentation describes, and checks each
+// time that the provider runs.
 func (c *customer) installsProvider(client providerClient) {
-	c.gets("usr/bin/client", client.program)
+	c.copyIn("usr/bin/client", client.program)
 	initialize := func(version, flags string) string {
 		return `cd "$(mktemp -d)"; cat >main.tf <<-END
 			terraform {
@@ -203,27 +215,29 @@ func (c *customer) installsProvider(client providerClient) {
 			client init -no-color ` + flags + `
 			client providers schema -json | grep -c '"iapmesh_route"'`
 	}
-	c.sees(initialize(c.next.semantic, ""), "signed, key ID") // from the registry
+
+	c.expectOutput(initialize(c.next.semantic, ""), "signed, key ID") // from the registry
 	damage(c.t, c.served+"/registry/*.sig")
 	c.refuses(initialize(c.next.semantic, ""), "error checking signature")
 
 	c.write("root/"+client.settings, []byte(pageExample(c.t, providerPage, "## Install", "hcl")))
-	c.gets("root/mirror", c.served+"/repository/terraform")
+	c.copyIn("root/mirror", c.served+"/repository/terraform")
 	for _, r := range []signedRelease{c.previous, c.next} {
-		c.sees(initialize(r.semantic, ""), "v"+r.semantic+" (verified checksum)")
+		c.expectOutput(initialize(r.semantic, ""), "v"+r.semantic+" (verified checksum)")
 	}
-	c.sees(initialize(c.next.semantic, "-plugin-dir /root/mirror"),
+	c.expectOutput(initialize(c.next.semantic, "-plugin-dir /root/mirror"),
 		"Installed iapmesh/iapmesh v"+c.next.semantic)
 	damage(c.t, c.served+"/repository/terraform/*/*/*/*.zip")
 	c.refuses(initialize(c.next.semantic, ""), "checksum")
 
-	c.sees("mkdir dist; rm "+client.settings, "")
-	c.gets("root/dist", c.served+"/terraform")
+	c.expectOutput("mkdir dist; rm "+client.settings, "")
+	c.copyIn("root/dist", c.served+"/terraform")
 	copies := pageExample(c.t, providerPage, "`make release`", "sh")
-	c.sees(copies+initialize(">= 0.3", ""), "(unauthenticated)")
+	c.expectOutput(copies+initialize(">= 0.3", ""), "(unauthenticated)")
 }
 
-// helmInstallsSigned gives the packaged chart to a real API server.
+// helmInstallsSigned installs the signed, packaged chart on a real Kubernetes API server, and checks that
+// Helm rejects a damaged chart.
 func helmInstallsSigned(t *testing.T, previous, next signedRelease) {
 	cluster, served := harness.StartKubeAPI(t), copyOf(t, next.dir+"/repository")
 	var listener net.Listener
@@ -233,11 +247,13 @@ func helmInstallsSigned(t *testing.T, previous, next signedRelease) {
 	}); err != nil {
 		t.Fatal(err)
 	}
-	(&newcomer{t: t}).serves(listener, nil, http.FileServer(http.Dir(served)))
+	(&installGuideUser{t: t}).startServer(listener, nil, http.FileServer(http.Dir(served)))
+
 	commands := func(r signedRelease) string {
 		return strings.NewReplacer("https://packages.example.com", "http://"+listener.Addr().String(),
 			"1.2.3", r.semantic).Replace(pageExample(t, installPage, "### Helm", "sh"))
 	}
+
 	for _, r := range []signedRelease{previous, next} {
 		k := cluster.NewNamespace(t)
 		k.Write("values.yaml", chartValues)
@@ -245,9 +261,10 @@ func helmInstallsSigned(t *testing.T, previous, next signedRelease) {
 		got := k.Does(`helm list -o json | jq -r '.[] | "\(.status) \(.chart) \(.app_version)"'
 			kubectl get statefulsets -o name`)
 		if want := "deployed iapmesh-" + r.semantic + " " + r.semantic + "\nstatefulset.apps/mesh"; got != want {
-			t.Errorf("got\n%s\nwant\n%s", got, want)
+			t.Errorf("Helm releases and StatefulSets after the install:\n%s\nwant:\n%s", got, want)
 		}
 	}
+
 	damage(t, served+"/helm/*.tgz")
 	k := cluster.NewNamespace(t)
 	k.Write("values.yaml", chartValues)

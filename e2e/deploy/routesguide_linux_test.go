@@ -56,7 +56,7 @@ func TestRoutesGuideFollowsTutorial(t *testing.T) {
 		fmt.Fprint(w, "the tracker")
 	})}
 	listener := must.Get(m.host.Listen(8080))
-	go func() { _ = application.Serve(listener) }() // it ends with the test
+	go func() { _ = application.Serve(listener) }() // Serve returns when the cleanup closes the server
 	t.Cleanup(func() { application.Close() })
 
 	steps, _, _ := strings.Cut(page, "## Verify")
@@ -76,13 +76,14 @@ func TestRoutesGuideFollowsTutorial(t *testing.T) {
 	}
 	defer res.Body.Close()
 	if body := string(must.Get(io.ReadAll(res.Body))); body != "the tracker" {
-		t.Errorf("after signing in, got status %d:\n%s", res.StatusCode, body)
+		t.Errorf("after signing in, got status %d and body %q, want \"the tracker\"", res.StatusCode, body)
 	}
 
 	// doctor fails, because of the self-signed certificates that the guide mentions.
 	report, _ := m.Try("doctor")
 	if !strings.Contains(report, "self-signed") || strings.Contains(report, "FINDING: redirect address") {
-		t.Errorf("want a finding about the certificates, and none about redirect URIs, got:\n%s", report)
+		t.Errorf("output of doctor:\n%s\nwant a finding about self-signed certificates, and none about redirect URIs",
+			report)
 	}
 }
 
@@ -111,13 +112,13 @@ func startGuideProvider(t *testing.T, host *hosts.Host, redirectURIs []string) *
 		Users: []idp.User{{Username: "ana@example.com", Subject: "ana", Password: guidePassword}},
 	}))
 	server, listener := &http.Server{Handler: provider.Handler()}, must.Get(host.Listen(9443))
-	go func() { _ = server.ServeTLS(listener, cert, key) }() // it ends with the test
+	go func() { _ = server.ServeTLS(listener, cert, key) }() // ServeTLS returns when the cleanup closes the server
 	t.Cleanup(func() { server.Close() })
 
 	return authority
 }
 
-// followsGuide runs the commands in steps, and appends their resources to mesh.yaml.
+// followsGuide runs the shell blocks in steps, and appends the YAML blocks to mesh.yaml.
 func (m *module) followsGuide(steps string) {
 	m.T.Helper()
 	var config string

@@ -18,7 +18,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/platformtest"
 )
 
-// The Policy names a region that only the list of nodes has, which editors cannot read.
+// teamResources defines the teams' Services and the zone blog. Its Policy names a region that appears only
+// in the list of nodes, which editors cannot read.
 const teamResources = `---
 {kind: Service, name: shop, groups: [shop], tokens: [{issuer: %[1]q, ca: %[2]q, claims: {sub: shop}, admin_only: true}]}
 ---
@@ -50,7 +51,7 @@ resource "iapmesh_route" "web" {
 }
 `
 
-// teams is a mesh in which the team shop uses Terraform, and the team blog uses the CLI.
+// teams is a fixture for a mesh in which the team "shop" uses Terraform, and the team "blog" uses the CLI.
 type teams struct {
 	t        *testing.T
 	mesh     *harness.MixedMesh
@@ -58,7 +59,8 @@ type teams struct {
 	platform *platformtest.Platform
 }
 
-// runner returns a shell in the mesh's directory, in which iapmesh is this program.
+// runner returns a shell that runs in the mesh's directory with the given profile. Its iapmesh command is
+// the given program.
 func (s teams) runner(program, profile string) *ciRunner {
 	r, bin := &ciRunner{CommandLine: s.mesh.CommandLine}, s.t.TempDir()
 	must.Do(s.t, os.Symlink(program, filepath.Join(bin, "iapmesh")))
@@ -86,7 +88,8 @@ func (s teams) writeBlog(title string, names ...string) string {
 	return s.mesh.Write("blog.yaml", text.String())
 }
 
-// run takes an owner's Terraform.
+// run runs the whole scenario of delegated zones. ownerTF is a Terraform runner that is signed in as an
+// owner.
 func (s teams) run(ownerTF *terraform) {
 	t, program := s.t, harness.Binary(s.t)
 	owner := s.runner(program, s.mesh.Profile)
@@ -127,8 +130,9 @@ func (s teams) run(ownerTF *terraform) {
 	ownerTF.run("plan -detailed-exitcode")
 }
 
-// requireRefusalsOnlyFor checks that a caller was refused because of a host, and never in normal use. The
-// mesh has no aggregator, but its node logs each refusal that it records.
+// requireRefusalsOnlyFor checks that caller was refused at least once, and that every refusal concerns the
+// given host, so that normal use causes none. The mesh has no aggregator, but its node logs each refusal
+// that it records.
 func (s teams) requireRefusalsOnlyFor(caller, host string) {
 	s.t.Helper()
 	var refusals []string
@@ -144,33 +148,33 @@ func (s teams) requireRefusalsOnlyFor(caller, host string) {
 
 	for _, line := range refusals {
 		if !strings.Contains(line, host) {
-			s.t.Errorf("normal use is recorded as a refusal: %s", line)
+			s.t.Errorf("a refusal that does not concern the host %s was recorded, want none in normal use: %s", host, line)
 		}
 	}
 }
 
 func (s teams) editWithCLI(owner, blog *ciRunner) {
 	const apply = "iapmesh apply -f blog.yaml --refuse-reverts --prune-applied --yes --wait"
-	quiet := func(script string, want ...string) {
+	runWithoutWarning := func(script string, want ...string) {
 		s.t.Helper()
 		if out := blog.shell(script, 0, want...); strings.Contains(out, "warning") || strings.Contains(out, "keeps") {
 			s.t.Errorf("%s: want no warning, and nothing about other resources:\n%s", script, out)
 		}
 	}
 
-	s.t.Log("an editor's commands")
+	s.t.Log("an editor manages the zone's routes with the CLI")
 	s.writeBlog("First", "a", "b", "c")
-	quiet("iapmesh diff -f blog.yaml", "+name: blog.a", "editors cannot list users")
-	quiet(apply, "Route/blog.a", "in force on")
-	quiet("iapmesh get routes", "a.blog.localhost", "reader", "unknown")
-	quiet("iapmesh describe route blog.a; iapmesh delete route blog.c --wait", "reader", "deleted Route/blog.c")
+	runWithoutWarning("iapmesh diff -f blog.yaml", "+name: blog.a", "editors cannot list users")
+	runWithoutWarning(apply, "Route/blog.a", "in force on")
+	runWithoutWarning("iapmesh get routes", "a.blog.localhost", "reader", "unknown")
+	runWithoutWarning("iapmesh describe route blog.a; iapmesh delete route blog.c --wait", "reader", "deleted Route/blog.c")
 	deletion := regexp.MustCompile(`(?m)^\d+\.\d+`).FindString(blog.shell("iapmesh history", 0, "service/blog"))
 	blog.shell("iapmesh undo "+deletion+" --yes --reason mistake", 0, "undoes revision")
 	blog.shell("iapmesh diff -f blog.yaml --strict", 1, "--strict requires the role viewer")
 	blog.shell("iapmesh apply -f blog.yaml --prune --yes", 1, "--prune requires the role owner")
 
 	s.writeBlog("First", "a", "c")
-	quiet(apply, "deletes 1 resource", "Route/blog.b")
+	runWithoutWarning(apply, "deletes 1 resource", "Route/blog.b")
 	owner.shell("sed s/First/Theirs/ blog.yaml | iapmesh apply -f - --reason urgent", 0)
 	blog.shell(apply, 1, "urgent", "--allow-revert")
 }
@@ -188,7 +192,7 @@ func (s teams) pruneWhileTeamsApply(owner, blog *ciRunner, shop *terraform) {
 	wg.Go(func() {
 		for i := 0; ; i++ {
 			if _, err := blog.Try("apply", "-f", s.writeBlog(fmt.Sprint("v", i), "a", "c")); err != nil {
-				s.t.Error(err)
+				s.t.Errorf("apply by the blog team while the owner prunes: %v", err)
 			}
 			select {
 			case <-pruned:
@@ -213,8 +217,9 @@ func (s teams) useClientsOf05(shop *terraform) {
 	released.run("apply -auto-approve", "1 changed")
 	released.run("apply -auto-approve -replace=iapmesh_route.web", "1 added, 0 changed, 1 destroyed")
 
-	// Release 0.5 does not know which routes to keep, but fails because it cannot read the Zones. No other
-	// new field may be the cause.
+	// The prune of release 0.5 does not know that it must keep the editors' routes, but it fails safely
+	// because it cannot parse the Zones. Remove admin_only first, so that no other new field causes the
+	// failure.
 	s.runner(harness.Binary(s.t), s.mesh.Profile).shell(
 		"sed -i 's/, admin_only: true//' mesh.yaml teams.yaml; iapmesh apply -f mesh.yaml -f teams.yaml", 0)
 	owner := s.runner(program, s.mesh.Profile)

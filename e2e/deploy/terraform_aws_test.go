@@ -24,8 +24,9 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// TestTerraformModulesForAWS runs the modules' own tests. They mock AWS, but know which fields the real provider has.
-// Then it checks what the machines would get. TestReleaseRunsInAWS runs them.
+// TestTerraformModulesForAWS runs the modules' own Terraform tests, which mock AWS but use the real
+// provider's schema. It then validates the start script and the node configuration that each machine would
+// get. TestReleaseRunsInAWS runs those machines.
 func TestTerraformModulesForAWS(t *testing.T) {
 	t.Parallel()
 	for module, machines := range map[string]int{"aws": 3, "mesh": 6} {
@@ -34,21 +35,24 @@ func TestTerraformModulesForAWS(t *testing.T) {
 			state := stateOf(t, "..", module)
 			found, policies := state.machines, state.policies
 			if len(found) != machines {
-				t.Errorf("machines %q, want %d", slices.Sorted(maps.Keys(found)), machines)
+				t.Errorf("the module creates the machines %q, want %d machines", slices.Sorted(maps.Keys(found)), machines)
 			}
-			if module == "mesh" { // its test asks for every optional permission
+
+			if module == "mesh" { // this module's test enables every optional permission
 				policy := policies[`module.region["eu-west-1"].aws_iam_role_policy.node["control"]`]
 				if !strings.Contains(policy, `:s3:::logs/*"`) || !strings.Contains(policy, `:hostedzone/Z2"`) {
-					t.Errorf("control nodes cannot use the audit bucket or Route 53: %s", policy)
+					t.Errorf("the control nodes' IAM policy does not grant access to both the audit bucket and the Route 53 zone: %s",
+						policy)
 				}
 				if !strings.Contains(policy, ":secret:console-") {
-					t.Errorf("control nodes cannot read the console's certificate: %s", policy)
+					t.Errorf("the control nodes' IAM policy does not grant access to the console's certificate: %s", policy)
 				}
 				state.wantTagsAndBoundary(t)
 			}
+
 			for name, m := range found {
 				if out, err := exec.Command("bash", "-n", m.file(t, "/usr/local/sbin/iapmesh-start")).CombinedOutput(); err != nil {
-					t.Errorf("%s: %v: %s", name, err, out)
+					t.Errorf("syntax check of the start script of %s: %v: %s", name, err, out)
 				}
 				m.checkedConfig(t)
 			}
@@ -56,8 +60,9 @@ func TestTerraformModulesForAWS(t *testing.T) {
 	}
 }
 
-// Another user data makes the autoscaling group replace all proxies. Control nodes ignore it. An upgrade of the
-// module must not change the IAM policies either.
+// An upgrade of the module must not change the proxies' user data, because the Auto Scaling group would
+// replace all proxies. Control nodes ignore changes to their user data. The IAM policies must not change
+// either.
 func TestTerraformUpgradeKeepsAWSProxies(t *testing.T) {
 	t.Parallel()
 	const proxies = "aws_launch_template.proxy"
@@ -73,7 +78,7 @@ func TestTerraformUpgradeKeepsAWSProxies(t *testing.T) {
 	}
 }
 
-// machine is what cloud-init reads on a machine.
+// machine is the cloud-init user data of an EC2 machine.
 type machine struct {
 	WriteFiles []struct{ Path, Content string } `yaml:"write_files"`
 	text       string
@@ -92,11 +97,11 @@ func (m machine) file(t *testing.T, name string) string {
 			return path
 		}
 	}
-	t.Fatalf("the machine has no %s", name)
+	t.Fatalf("the machine's user data does not write the file %s", name)
 	return ""
 }
 
-// stateOf runs the tests of a module, and returns the resources of their first run.
+// stateOf runs a module's Terraform tests, and returns the resources that their first run creates.
 func stateOf(t *testing.T, source, module string) mockedState {
 	t.Helper()
 	work := t.TempDir()
@@ -115,7 +120,7 @@ func copyModules(t *testing.T, source, to string) {
 type mockedState struct {
 	machines map[string]machine
 	policies map[string]string
-	values   map[string]mockedValues // of all managed AWS resources
+	values   map[string]mockedValues // the attributes of all managed AWS resources
 }
 
 // mockedValues has the attributes that the tests read.
@@ -160,7 +165,8 @@ func (s mockedState) ingress(module string) []string {
 	return slices.Compact(found)
 }
 
-// wantTagsAndBoundary checks that the values in mesh.tftest.hcl have reached every resource that can have them.
+// wantTagsAndBoundary checks that the tags and the permissions boundary from mesh.tftest.hcl are set on
+// every resource that supports them.
 func (s mockedState) wantTagsAndBoundary(t *testing.T) {
 	t.Helper()
 	for address, v := range s.values {
@@ -183,7 +189,7 @@ func (s mockedState) wantTagsAndBoundary(t *testing.T) {
 		}
 
 		if strings.Contains(address, ".aws_iam_role.") && !strings.HasSuffix(v.Boundary, ":policy/limit") {
-			t.Errorf("%s has the permissions boundary %q", address, v.Boundary)
+			t.Errorf("permissions boundary of %s = %q, want an ARN that ends in :policy/limit", address, v.Boundary)
 		}
 	}
 }
@@ -195,6 +201,7 @@ func applyWithMocks(t *testing.T, dir string) mockedState {
 	if err != nil {
 		harness.Lacks(t, "terraform")
 	}
+
 	env := append(os.Environ(), "CHECKPOINT_DISABLE=1", "TF_IN_AUTOMATION=1", "TF_CLI_CONFIG_FILE=/dev/null",
 		"TF_REATTACH_PROVIDERS="+serveAWSSchema(t))
 	var out []byte
@@ -205,6 +212,7 @@ func applyWithMocks(t *testing.T, dir string) mockedState {
 			t.Fatalf("terraform %s: %v\n%s", args[0], err, out)
 		}
 	}
+
 	type resources struct {
 		Resources []struct {
 			Address, Mode, Type string
@@ -212,6 +220,7 @@ func applyWithMocks(t *testing.T, dir string) mockedState {
 		}
 		ChildModules []json.RawMessage `json:"child_modules"`
 	}
+
 	machines, policies, values := map[string]machine{}, map[string]string{}, map[string]mockedValues{}
 	var collect func(text json.RawMessage)
 	collect = func(text json.RawMessage) {
@@ -235,7 +244,7 @@ func applyWithMocks(t *testing.T, dir string) mockedState {
 			}
 			m := machine{text: data}
 			if err := yaml.Unmarshal([]byte(data), &m); err != nil {
-				t.Fatalf("%s: %v", r.Address, err)
+				t.Fatalf("parse the user data of %s: %v", r.Address, err)
 			}
 			machines[r.Address] = m
 		}
@@ -243,6 +252,7 @@ func applyWithMocks(t *testing.T, dir string) mockedState {
 			collect(child)
 		}
 	}
+
 	for line := range bytes.Lines(out) {
 		var event struct {
 			State struct {
@@ -250,7 +260,7 @@ func applyWithMocks(t *testing.T, dir string) mockedState {
 			} `json:"test_state"`
 		}
 		if err := json.Unmarshal(line, &event); err != nil {
-			t.Fatalf("%s: %v", line, err)
+			t.Fatalf("parse the Terraform output line %q: %v", line, err)
 		}
 		if root := event.State.Root; root != nil {
 			collect(root)
@@ -268,14 +278,15 @@ func applyWithMocks(t *testing.T, dir string) mockedState {
 //	    .value |= with_entries(select($old[0][$k][.key])))'
 const awsSchema = "testdata/aws.json"
 
-// serveAWSSchema is a provider that has the schemas of awsSchema and cannot do anything: Terraform checks the modules with it,
-// and mocks the rest. It returns what TF_REATTACH_PROVIDERS must be.
+// serveAWSSchema starts a fake AWS provider that only serves the schemas in awsSchema. Terraform validates
+// the modules against them, and mocks everything else. It returns the value for TF_REATTACH_PROVIDERS.
 func serveAWSSchema(t *testing.T) string {
 	t.Helper()
 	schema, err := os.ReadFile(awsSchema)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	var schemas struct {
 		Resources map[string]resourceSchema `json:"resource_schemas"`
 		Data      map[string]resourceSchema `json:"data_source_schemas"`
@@ -283,13 +294,15 @@ func serveAWSSchema(t *testing.T) string {
 	if err := json.Unmarshal(schema, &schemas); err != nil {
 		t.Fatal(err)
 	}
-	// The numbers are those of Terraform's tfplugin5.proto.
-	answer := field(nil, 1, field(nil, 2, nil)) // the provider's own settings: none
+
+	// The field numbers come from Terraform's tfplugin5.proto.
+	answer := field(nil, 1, field(nil, 2, nil)) // an empty schema for the provider's own settings
 	for number, types := range map[protowire.Number]map[string]resourceSchema{2: schemas.Resources, 3: schemas.Data} {
 		for name, s := range types {
 			answer = field(answer, number, field(field(nil, 1, []byte(name)), 2, field(nil, 2, s.Block.encode())))
 		}
 	}
+
 	server := grpc.NewServer(grpc.ForceServerCodec(rawCodec{}), grpc.UnknownServiceHandler(func(_ any, s grpc.ServerStream) error {
 		method, _ := grpc.MethodFromServerStream(s)
 		var request []byte
@@ -302,8 +315,9 @@ func serveAWSSchema(t *testing.T) string {
 		if method == "/tfplugin5.Provider/GetSchema" {
 			return s.SendMsg(answer)
 		}
-		return s.SendMsg([]byte(nil)) // no objections
+		return s.SendMsg([]byte(nil)) // an empty response means success
 	}))
+
 	socket := filepath.Join(t.TempDir(), "s")
 	l, err := net.Listen("unix", socket)
 	if err != nil {
@@ -311,6 +325,7 @@ func serveAWSSchema(t *testing.T) string {
 	}
 	go func() { _ = server.Serve(l) }()
 	t.Cleanup(server.Stop)
+
 	return fmt.Sprintf(`{"registry.terraform.io/hashicorp/aws": {"Protocol": "grpc", "ProtocolVersion": 5, "Pid": %d, "Test": true,
 		"Addr": {"Network": "unix", "String": %q}}}`, os.Getpid(), socket)
 }
@@ -350,12 +365,12 @@ func (b schemaBlock) encode() []byte {
 	return out
 }
 
-// field appends a field of type string, bytes or message.
+// field appends a protobuf field of type string, bytes or message.
 func field(to []byte, number protowire.Number, value []byte) []byte {
 	return protowire.AppendBytes(protowire.AppendTag(to, number, protowire.BytesType), value)
 }
 
-// rawCodec leaves messages as they are.
+// rawCodec is a gRPC codec that passes messages through as raw bytes.
 type rawCodec struct{}
 
 func (rawCodec) Name() string { return "raw" }

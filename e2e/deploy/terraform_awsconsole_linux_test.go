@@ -49,7 +49,8 @@ tls: {certificates: [{cert_file: /etc/iapmesh/console.crt, key_file: /etc/iapmes
 				t.Errorf("the policy of control nodes is %s, want %s", on.policies["control"], want)
 			}
 			if on.policies["proxy"] != off.policies["proxy"] || on.proxy.text != off.proxy.text {
-				t.Errorf("the console has changed the proxies: %s\n%s", on.policies["proxy"], on.proxy.text)
+				t.Errorf("enabling the console changed the proxies' IAM policy or user data, want both unchanged: %s\n%s",
+					on.policies["proxy"], on.proxy.text)
 			}
 
 			const fetch = "/usr/local/sbin/iapmesh-console-certificate " + consoleSecret + " /etc/iapmesh"
@@ -73,7 +74,7 @@ const secretsManagerCLI = `#!/bin/sh
 	` --query SecretString --output text" ] && cat "$SECRET" && echo
 `
 
-// consoleMachine runs console.sh in a directory of the test.
+// consoleMachine runs the AWS module's console.sh in a temporary directory.
 type consoleMachine struct {
 	t        *testing.T
 	bin, etc string
@@ -87,13 +88,15 @@ func newConsoleMachine(t *testing.T) consoleMachine {
 
 	m := consoleMachine{t: t, bin: t.TempDir(), etc: t.TempDir()}
 	must.Do(t, os.WriteFile(filepath.Join(m.bin, "aws"), []byte(secretsManagerCLI), 0o700),
-		os.Symlink(must.Get(exec.LookPath("true")), filepath.Join(m.bin, "chgrp")), // there is no group iapmesh
+		// Stub out chgrp, because the group iapmesh does not exist here.
+		os.Symlink(must.Get(exec.LookPath("true")), filepath.Join(m.bin, "chgrp")),
 		os.Symlink(harness.Binary(t), filepath.Join(m.bin, "iapmesh")))
 	return m
 }
 
-// fetches runs the script while the secret has this value. Nil means that the secret cannot be read.
-func (m consoleMachine) fetches(value []byte, wantSuccess bool) {
+// runScript runs console.sh while the secret has the given value. A nil value means that the secret cannot
+// be read.
+func (m consoleMachine) runScript(value []byte, wantSuccess bool) {
 	m.t.Helper()
 	secret := filepath.Join(m.t.TempDir(), "secret")
 	if value != nil {
@@ -105,12 +108,14 @@ func (m consoleMachine) fetches(value []byte, wantSuccess bool) {
 	cmd.Env = []string{"PATH=" + m.bin + ":" + os.Getenv("PATH"), "SECRET=" + secret}
 	out, err := cmd.CombinedOutput()
 	if (err == nil) != wantSuccess || wantSuccess && len(out) > 0 || bytes.Contains(out, []byte("KEY-----")) {
-		m.t.Fatalf("the script ended with %v, want success %t:\n%s", err, wantSuccess, out)
+		m.t.Fatalf("console.sh: got error %v, want success = %t, no output on success, and no private key in the output:\n%s",
+			err, wantSuccess, out)
 	}
 }
 
-// serves checks the certificate that a node would load, and that no other copy of a key exists.
-func (m consoleMachine) serves(host string) {
+// checkCertificate checks that the certificate that a node would load is valid for host, and that no other
+// copy of the private key exists.
+func (m consoleMachine) checkCertificate(host string) {
 	m.t.Helper()
 	key := filepath.Join(m.etc, "console.key")
 	pair, err := tls.LoadX509KeyPair(filepath.Join(m.etc, "console.crt"), key)
@@ -118,7 +123,7 @@ func (m consoleMachine) serves(host string) {
 	must.Do(m.t, pair.Leaf.VerifyHostname(host))
 
 	if mode := must.Get(os.Stat(key)).Mode(); mode != 0o640 {
-		m.t.Errorf("the key has the mode %s", mode)
+		m.t.Errorf("mode of console.key = %s, want 0640", mode)
 	}
 	if files := must.Get(os.ReadDir(m.etc)); len(files) != 3 {
 		m.t.Errorf("the directory has the files %v, want console.pem and two links", files)
@@ -138,22 +143,22 @@ func TestConsoleScriptInstallsAndRenewsCertificate(t *testing.T) {
 	secondCert, secondKey := issue("second.example.com")
 
 	t.Log("the node can start while the secret is unavailable")
-	m.fetches(nil, false)
-	m.serves("console.invalid")
+	m.runScript(nil, false)
+	m.checkCertificate("console.invalid")
 
-	m.fetches(bytes.Join([][]byte{firstCert, authority.CertPEM(), firstKey}, nil), true)
-	m.serves("first.example.com")
+	m.runScript(bytes.Join([][]byte{firstCert, authority.CertPEM(), firstKey}, nil), true)
+	m.checkCertificate("first.example.com")
 
 	t.Log("a secret that is unavailable or unusable changes nothing")
 	for _, value := range [][]byte{nil, []byte("None"), secondCert, secondKey,
 		bytes.Join([][]byte{secondCert, firstKey}, nil),
 		bytes.Join([][]byte{authority.CertPEM(), secondCert, secondKey}, nil),
 	} {
-		m.fetches(value, false)
-		m.serves("first.example.com")
+		m.runScript(value, false)
+		m.checkCertificate("first.example.com")
 	}
 
-	t.Log("a renewal")
-	m.fetches(bytes.Join([][]byte{secondKey, secondCert}, nil), true)
-	m.serves("second.example.com")
+	t.Log("a renewed certificate replaces the old one")
+	m.runScript(bytes.Join([][]byte{secondKey, secondCert}, nil), true)
+	m.checkCertificate("second.example.com")
 }

@@ -29,8 +29,8 @@ type awsEdit struct {
 	changes   string   // type of a resource that the plan must change
 	refreshes int      // number of regions whose proxies are replaced one by one
 	destroys  []string // as listed by awsPlan.destroyed
-	closes    string   // regular expression for the access that ends, which is written as in awsPlan.access
-	opens     string   // access that begins
+	closes    string   // matches the access that the edit removes; a regular expression for the format of awsPlan.access
+	opens     string   // access that the edit adds, in the same format
 }
 
 func (e awsEdit) title() string { return strings.TrimSpace(e.input + " " + e.name) }
@@ -120,7 +120,8 @@ func awsEdits() []awsEdit {
 		// The mesh port stays open to the other region, which has the same CIDR block.
 		{input: "administrator_cidrs", name: "remove all", module: `administrator_cidrs = []`,
 			closes: `10.100.0.0/16|tcp/8443|eu-west-1 .* 10.1.0.0/16`},
-		// The plan cannot show which entries stay. TestReleaseEditsAWSMesh also applies this edit.
+		// The plan cannot show which prefix list entries are kept, so TestReleaseEditsAWSMesh also applies this
+		// edit.
 		{input: "administrator_cidrs", name: "unknown in the plan", changes: prefixList,
 			other: `resource "terraform_data" "vpn" { input = "10.102.0.0/16" }`, closes: "10.100.0.0/16"},
 
@@ -161,7 +162,7 @@ func awsEdits() []awsEdit {
 	}
 }
 
-func TestEveryAWSInputHasAnEdit(t *testing.T) {
+func TestAWSEditTableCoversEveryModuleInput(t *testing.T) {
 	t.Parallel()
 	var text string
 	for _, file := range must.Get(filepath.Glob("../deploy/terraform/modules/mesh/*.tf")) {
@@ -211,9 +212,9 @@ const fixedAWSNetwork = `locals {
   }
 }`
 
-// TestAWSEditsWarn checks the warnings and errors of modules/mesh, which need no provider.
-// TestReleaseEditsAWSMesh checks the whole plan for the same edits.
-func TestAWSEditsWarn(t *testing.T) {
+// TestAWSModuleWarnsOfOrRefusesRiskyEdits checks the warnings and errors of modules/mesh, which need no
+// provider. TestReleaseEditsAWSMesh checks the whole plan for the same edits.
+func TestAWSModuleWarnsOfOrRefusesRiskyEdits(t *testing.T) {
 	t.Parallel()
 	tf := inModule(t, "mesh")
 	tf.dir = t.TempDir()
@@ -230,6 +231,7 @@ func TestAWSEditsWarn(t *testing.T) {
 		out, _ := tf.try(append(args, "-json")...)
 		diagnosticsIn(t, []byte(out)).want(t, edit.warns, edit.refused)
 	}
+
 	tf.run("init")
 	run(t, awsEdit{}, "apply", "-auto-approve")
 	awaitNextSecond(t)
@@ -251,11 +253,12 @@ func TestAWSEditsWarn(t *testing.T) {
 // diagnostics has the details of a Terraform command's warnings and errors.
 type diagnostics struct{ warnings, errors []string }
 
-// diagnosticsIn reads the output of a command with -json.
+// diagnosticsIn extracts the warnings and errors from the output of a Terraform command that ran with
+// -json.
 func diagnosticsIn(t *testing.T, out []byte) diagnostics {
 	t.Helper()
 	if len(out) == 0 {
-		t.Fatal("Terraform printed nothing")
+		t.Fatal("Terraform printed nothing, want JSON output")
 	}
 
 	var found diagnostics
@@ -264,7 +267,7 @@ func diagnosticsIn(t *testing.T, out []byte) diagnostics {
 			Diagnostic struct{ Severity, Summary, Detail string }
 		}
 		if err := decoder.Decode(&event); err != nil {
-			t.Fatalf("%v: %s", err, out)
+			t.Fatalf("decode Terraform's JSON output: %v: %s", err, out)
 		}
 
 		text := event.Diagnostic.Summary + ": " + event.Diagnostic.Detail
@@ -278,20 +281,20 @@ func diagnosticsIn(t *testing.T, out []byte) diagnostics {
 	return found
 }
 
-// want checks for an error with the text refused. If refused is empty, it checks that the command
-// succeeded, with exactly one warning that has the text warns, or with no warning if that is empty too.
+// want checks the diagnostics. If refused is set, an error must contain it. Otherwise there must be no
+// errors, and exactly one warning that contains warns, or no warnings if warns is empty.
 func (d diagnostics) want(t *testing.T, warns, refused string) {
 	t.Helper()
 	switch {
 	case refused != "":
 		if !strings.Contains(strings.Join(d.errors, "\n"), refused) {
-			t.Fatalf("errors = %q, want %q", d.errors, refused)
+			t.Fatalf("Terraform errors = %q, want one that contains %q", d.errors, refused)
 		}
 	case len(d.errors) > 0:
-		t.Fatalf("errors = %q, want none", d.errors)
+		t.Fatalf("Terraform errors = %q, want none", d.errors)
 	case warns == "" && len(d.warnings) > 0:
-		t.Errorf("warnings = %q, want none", d.warnings)
+		t.Errorf("Terraform warnings = %q, want none", d.warnings)
 	case warns != "" && (len(d.warnings) != 1 || !strings.Contains(d.warnings[0], warns)):
-		t.Errorf("warnings = %q, want only %q", d.warnings, warns)
+		t.Errorf("Terraform warnings = %q, want exactly one, which contains %q", d.warnings, warns)
 	}
 }

@@ -46,8 +46,8 @@ type awsValues struct {
 
 func (c awsChange) is(action string) bool { return slices.Contains(c.Change.Actions, action) }
 
-// access lists who can connect, as in "eu-west-1 balancer tcp/443 192.0.2.0/24". The function values
-// selects the resources as they are before or after the apply.
+// access lists which networks can connect to which ports, as in "eu-west-1 balancer tcp/443 192.0.2.0/24".
+// The values function selects each resource's attributes from either before or after the apply.
 func (p awsPlan) access(values func(awsChange) *awsValues) []string {
 	members, entries := map[string][]string{}, map[string][]string{}
 	var rules []*awsValues
@@ -171,14 +171,15 @@ func (p awsPlan) check(t *testing.T, edit awsEdit) {
 		t.Errorf("the plan replaces the proxies of %d regions, want %d", got, edit.refreshes)
 	}
 	if edit.changes != "" && len(p.changed(edit.changes)) == 0 {
-		t.Errorf("the plan changes no %s, only %q", edit.changes, p.changed(""))
+		t.Errorf("the plan changes no resource of type %s, want at least one; it changes only %q",
+			edit.changes, p.changed(""))
 	}
 
 	throughout := p.accessThroughout()
 	for _, access := range p.accessBefore() {
 		want := edit.closes == "" || !regexp.MustCompile(edit.closes).MatchString(access)
 		if got := slices.Contains(throughout, access); got != want {
-			t.Errorf("%s stays open = %t, want %t", access, got, want)
+			t.Errorf("access %q stays open throughout the apply = %t, want %t", access, got, want)
 		}
 	}
 

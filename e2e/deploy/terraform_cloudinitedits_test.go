@@ -13,8 +13,9 @@ import (
 
 const cloudInitModule = "deploy/terraform/modules/cloud-init"
 
-// TestTerraformCloudInitExampleReplacesOneMachine gives the README's example a new package and image. The AWS
-// provider stops or replaces each instance whose user data or image changes.
+// TestTerraformCloudInitExampleReplacesOneMachine changes the package and the image in the README's
+// example. No running machine may change until it is replaced explicitly, because the AWS provider stops or
+// replaces each instance whose user data or image changes.
 func TestTerraformCloudInitExampleReplacesOneMachine(t *testing.T) {
 	t.Parallel()
 	tf := inModule(t, "cloud-init")
@@ -28,6 +29,7 @@ func TestTerraformCloudInitExampleReplacesOneMachine(t *testing.T) {
 	if replace == nil {
 		t.Fatal("the README has no command that replaces a machine")
 	}
+
 	harness.WriteFile(t, filepath.Join(tf.dir, "main.tf"), `
 		variable "sha256" { default = "new-package" }
 		variable "ami" { default = "new-image" }
@@ -62,6 +64,7 @@ func TestTerraformCloudInitExampleReplacesOneMachine(t *testing.T) {
 		    error_message = "exactly one machine must get the new package"
 		  }
 		}`)
+
 	tf.run("init")
 	tf.run("test", "3 passed")
 }
@@ -75,6 +78,7 @@ func TestCloudInitReadmeIgnoresUserDataInEveryCloud(t *testing.T) {
 	if len(rows) == 0 {
 		t.Fatal("the README has no table of clouds")
 	}
+
 	for _, row := range rows {
 		if !strings.Contains(row[0], "| `["+row[2]) {
 			t.Errorf("the row for %s does not ignore changes to %s", row[1], row[2])

@@ -30,7 +30,7 @@ func TestLocalModuleKeepsUserFiles(t *testing.T) {
 	if err := m.Start(bystander); err != nil {
 		t.Fatal(err)
 	}
-	t.Cleanup(func() { _ = bystander.Wait() }) // the context kills it
+	t.Cleanup(func() { _ = bystander.Wait() }) // cancelling the test's context kills the process
 	pid := fmt.Sprint(bystander.Process.Pid)
 
 	// Both data_dir and the directory of node b are symbolic links.
@@ -64,7 +64,7 @@ func TestLocalModuleKeepsUserFiles(t *testing.T) {
 	m.terraform("destroy")
 	want.check(t, root)
 	if running := processesOn(t, m.host); len(running) != 1 || running[bystander.Process.Pid] == "" {
-		t.Errorf("want only the user's own process, got %v", running)
+		t.Errorf("processes after destroy = %v, want only the user's own process", running)
 	}
 }
 
@@ -75,16 +75,17 @@ func TestLocalModuleCleansUpAfterFailedApply(t *testing.T) {
 	want := fileTree{filepath.Base(m.data): isDirectory}
 	want.write(t, filepath.Dir(m.data))
 
-	// Another mesh's node has the ops port, and its readiness must not count.
+	// Simulate another mesh's node on the ops port. The module must not mistake that node's readiness for its
+	// own node's.
 	occupied := must.Get(m.host.Listen(28403))
 	other := &http.Server{Handler: http.HandlerFunc(func(http.ResponseWriter, *http.Request) {}),
 		ReadHeaderTimeout: time.Minute}
 	go func() { _ = other.Serve(occupied) }()
 	defer other.Close()
 
-	for range 2 { // the retry must not take the first attempt's files for the user's
+	for range 2 { // the retry must not mistake the first attempt's files for user files
 		if out, err := m.tryTerraform("apply"); err == nil {
-			t.Fatalf("the node started although its port is in use:\n%s", out)
+			t.Fatalf("terraform apply succeeded although the ops port is in use, want a failure:\n%s", out)
 		}
 	}
 	if _, err := os.Stat(m.data + "/a/seal.key"); err != nil {
@@ -95,7 +96,8 @@ func TestLocalModuleCleansUpAfterFailedApply(t *testing.T) {
 	want.check(t, filepath.Dir(m.data))
 }
 
-// The module of release 0.5 did not record which files it created.
+// The module must also destroy a deployment of release 0.5, whose module did not record which files it
+// created.
 func TestLocalModuleDestroysReleasedDeployment(t *testing.T) {
 	t.Parallel()
 	const source = "/deploy/terraform/modules/local/."
@@ -117,15 +119,18 @@ func TestLocalModuleDestroysReleasedDeployment(t *testing.T) {
 	want := fileTree{"notes": "mine", "a": isDirectory, "a/notes": "mine",
 		"copy.tls.crt": string(must.Get(os.ReadFile(m.data + "/a.tls.crt")))}
 	want.write(t, m.data)
+
 	m.terraform("destroy")
 	want.check(t, m.data)
 	if running := processesOn(t, m.host); len(running) > 0 {
-		t.Errorf("processes still run: %v", running)
+		t.Errorf("processes after destroy = %v, want none", running)
 	}
 }
 
-// The data samples of the releases have files that a short-lived node lacks, such as snapshots and archives.
-func TestLocalModuleKnowsAllNodeFiles(t *testing.T) {
+// The module must delete every file that a node can create. The test uses the sample data directories of
+// the newest release, because they have files that a short-lived node lacks, such as snapshots and
+// archives.
+func TestLocalModuleDeletesAllNodeFiles(t *testing.T) {
 	t.Parallel()
 	samples := must.Get(filepath.Glob("../internal/release/migrate/testdata/*.zip"))
 	sample := must.Get(zip.OpenReader(samples[len(samples)-1]))
@@ -198,6 +203,6 @@ func (tree fileTree) check(t *testing.T, root string) {
 	}
 
 	if diff := cmp.Diff(tree, got); diff != "" {
-		t.Errorf("%s (-want +got):\n%s", root, diff)
+		t.Errorf("files in %s (-want +got):\n%s", root, diff)
 	}
 }

@@ -25,14 +25,15 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// dataCentre has machines with Debian, systemd and sshd, in the test's own network. There is no cloud API.
+// dataCentre simulates machines with Debian, systemd and sshd in the test's own network, without a cloud
+// API.
 type dataCentre struct {
 	*cloud
 	byName    map[string]*instance
 	variables hostsVariables
 }
 
-// hostsVariables are those of testdata/hosts.tf.
+// hostsVariables holds the input variables of testdata/hosts.tf.
 type hostsVariables struct {
 	Hosts    map[string]hostEntry `json:"hosts"`
 	Guests   map[string]hostEntry `json:"guests"`
@@ -51,7 +52,7 @@ type hostEntry struct {
 	Config        map[string]string `json:"config,omitempty"`
 }
 
-// logsArguments stands in front of a program.
+// logsArguments is a wrapper script that logs its arguments to a file and then runs the real program.
 const logsArguments = "#!/bin/sh\necho \"$0 $*\" >>%s\nexec %s \"$@\"\n"
 
 func newDataCentre(t *testing.T) *dataCentre {
@@ -77,11 +78,13 @@ func newDataCentre(t *testing.T) *dataCentre {
 	for _, name := range []string{"iapmesh", "base64", "grep"} {
 		script(filepath.Join(c.image, "usr/local/bin", name), "/var/log/arguments", "/usr/bin/"+name)
 	}
+
 	c.Start, c.Profile = c.office.Start, filepath.Join(c.Dir, "prod.json")
 	c.Env = harness.WithProxy(c.Env, "")
 	c.Env = append(c.Env, "PATH="+bin+":"+os.Getenv("PATH"), "IAPMESH_PROFILE="+c.Profile, "SSH_AUTH_SOCK=",
 		"CHECKPOINT_DISABLE=1", "TF_CLI_CONFIG_FILE=/dev/null", "TF_CLI_ARGS=-no-color", "TF_INPUT=0", "IMAGE="+c.image)
 	harness.WriteFile(t, filepath.Join(c.image, "etc/ssl/certs/ca-certificates.crt"), string(c.authority.CertPEM()))
+
 	c.does(`ssh-keygen -q -t ed25519 -N '' -f id
 		install -m 644 id.pub "$IMAGE/etc/ssh/authorized_keys"
 		cd "$IMAGE"
@@ -98,13 +101,13 @@ apt: {preserve_sources_list: true}\n' >etc/cloud/cloud.cfg.d/99-test.cfg`)
 
 	c.serve(c.office, 443, http.FileServer(http.Dir(os.Getenv("IAPMESH_RELEASE"))), "downloads.example.com")
 	c.serve(c.office, 8080, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		<-time.After(100 * time.Millisecond) // so that requests are always under way
+		<-time.After(100 * time.Millisecond) // respond slowly, so that some requests are always in flight
 		_, _ = io.Copy(w, r.Body)
 	}))
 	return &dataCentre{cloud: c, byName: map[string]*instance{}}
 }
 
-// download is the variable package for the release, at the office's web server.
+// download returns a value for the package variable that points to the release on the office's web server.
 func (d *dataCentre) download() map[string]string {
 	deb := d.only(os.Getenv("IAPMESH_RELEASE") + "/*_amd64.deb")
 	content, err := os.ReadFile(deb)
@@ -116,6 +119,7 @@ func (d *dataCentre) download() map[string]string {
 // machine starts a new machine with a new host key.
 func (d *dataCentre) machine(name, address, region string, roles ...string) hostEntry {
 	d.t.Helper()
+
 	id := fmt.Sprintf("m%d", len(d.instances))
 	key := d.does("ssh-keygen -q -t ed25519 -N '' -f " + id + " && cat " + id + ".pub")
 	d.byName[name] = d.boot(&instance{id: id, role: name}, address, "--bind-ro=/dev/null:/etc/cloud/cloud-init.disabled",
@@ -124,19 +128,21 @@ func (d *dataCentre) machine(name, address, region string, roles ...string) host
 	return hostEntry{Address: address, Region: region, Roles: roles, HostKey: key}
 }
 
-// terraform runs a script with the variables as they are now, and keeps what it prints.
+// terraform writes the current variables, runs a script, and appends the script's output to the file
+// "printed".
 func (d *dataCentre) terraform(script string) string {
 	d.t.Helper()
 	text, err := json.Marshal(d.variables)
 	d.must(err)
 	harness.WriteFile(d.t, filepath.Join(d.Dir, "terraform.tfvars.json"), string(text))
+
 	began := time.Now()
-	defer func() { d.t.Logf("%.40s: %s", script, time.Since(began).Round(time.Second)) }()
+	defer func() { d.t.Logf("the script %.40q took %s", script, time.Since(began).Round(time.Second)) }()
 	return d.does("{ " + script + "; } 2>&1 | tee -a printed")
 }
 
-// applies also wants an empty second plan.
-func (d *dataCentre) applies() {
+// applyUntilStable plans and applies the current variables, and checks that a second plan is empty.
+func (d *dataCentre) applyUntilStable() {
 	d.t.Helper()
 	d.terraform("terraform plan -out=plan && terraform show -json plan && terraform apply plan && " +
 		"terraform plan -detailed-exitcode && cat terraform.tfstate")
@@ -145,15 +151,17 @@ func (d *dataCentre) applies() {
 func (d *dataCentre) refuses(command, want string) {
 	d.t.Helper()
 	if out := d.terraform("! terraform " + command + " -auto-approve"); !strings.Contains(out, want) {
-		d.t.Fatalf("want %q:\n%s", want, harness.Tail(out, 60))
+		d.t.Fatalf("the output of the failed Terraform command does not contain %q:\n%s", want, harness.Tail(out, 60))
 	}
 }
 
-// hasNodes checks the mesh at once, because apply has waited. It returns the active nodes by name.
+// hasNodes checks that exactly the named nodes are active and ready, with the given number of voters. It
+// does not retry, because the apply has already waited for them. It returns the active nodes by name.
 func (d *dataCentre) hasNodes(voters int, names ...string) map[string]*iapmeshv1.NodeStatus {
 	d.t.Helper()
 	status, err := d.Status()
 	d.must(err)
+
 	nodes, live := map[string]*iapmeshv1.NodeStatus{}, []string{}
 	for _, n := range status.Nodes {
 		if n.Node.State != iapmeshv1.NodeState_NODE_STATE_ACTIVE {
@@ -167,8 +175,10 @@ func (d *dataCentre) hasNodes(voters int, names ...string) map[string]*iapmeshv1
 			voters--
 		}
 	}
+
 	if slices.Sort(live); !slices.Equal(live, names) || len(nodes) != len(names) || voters != 0 {
-		d.t.Fatalf("want the nodes %q, ready are %q, %d more must vote:\n%s", names, live, voters, d.does("iapmesh status"))
+		d.t.Fatalf("ready nodes = %q, want exactly %q active and ready; missing voters = %d, want 0; status:\n%s",
+			live, names, voters, d.does("iapmesh status"))
 	}
 	return nodes
 }
@@ -177,7 +187,8 @@ func isReady(m *instance) bool {
 	return getsOK(dev.Config{Dial: m.host.Dial, Timeout: harness.RequestWithin}, "http://127.0.0.1:9464/readyz") == nil
 }
 
-// users reach the proxies through a load balancer that follows /readyz.
+// users configures a public route, and returns a client configuration that simulates a load balancer: it
+// connects to a random proxy whose /readyz passes.
 func (d *dataCentre) users() dev.Config {
 	d.t.Helper()
 	harness.WriteFile(d.t, filepath.Join(d.Dir, "mesh.yaml"), `
@@ -185,6 +196,7 @@ func (d *dataCentre) users() dev.Config {
 ---
 {kind: Route, name: app, hosts: [apps.example.com], upstreams: [{url: 'http://`+officeAddress+`:8080'}], allow: [{anyone: true}]}`)
 	d.does("iapmesh apply --wait -f mesh.yaml")
+
 	dial := func(ctx context.Context, _, _ string) (net.Conn, error) {
 		targets := d.targets()
 		for _, i := range rand.Perm(len(targets)) {
@@ -197,11 +209,13 @@ func (d *dataCentre) users() dev.Config {
 	return dev.Config{CA: d.authority.Pool(), Dial: dial, Timeout: harness.RequestWithin}
 }
 
-// oneAtATime fails if two of the nodes are not ready at the same time. Each must have been so once.
+// oneAtATime watches the named nodes, and fails the test if two are unready at the same time. The returned
+// function stops watching, and checks that each node was unready at least once.
 func (d *dataCentre) oneAtATime(names ...string) (stop func()) {
 	var watcher sync.WaitGroup
 	ctx, cancel := context.WithCancel(d.t.Context())
 	seen := map[string]bool{}
+
 	watcher.Go(func() {
 		for last := ""; ctx.Err() == nil; <-time.After(200 * time.Millisecond) {
 			for _, name := range names {
@@ -209,24 +223,25 @@ func (d *dataCentre) oneAtATime(names ...string) (stop func()) {
 					continue
 				}
 				if last != "" && last != name && !isReady(d.byName[last]) {
-					d.t.Errorf("%s stops while %s is not ready", name, last)
+					d.t.Errorf("%s became unready while %s was still unready, want one restart at a time", name, last)
 					return
 				}
 				last, seen[name] = name, true
 			}
 		}
 	})
+
 	d.t.Cleanup(func() { cancel(); watcher.Wait() })
 	return func() {
 		cancel()
 		watcher.Wait()
 		if len(seen) != len(names) {
-			d.t.Errorf("of %q, these have restarted: %v", names, seen)
+			d.t.Errorf("want each of %q to restart, but saw only these restart: %v", names, seen)
 		}
 	}
 }
 
-// secrets are parts of the secrets that exist now, and of their base64.
+// secrets returns fragments of the current secrets, both plain and base64-encoded, to search for in logs.
 func (d *dataCentre) secrets() []string {
 	key := d.does("cat apps-key.pem")
 	profileKey := strings.Fields(strings.ReplaceAll(d.does("/usr/bin/jq -r .key prod.json"), "PRIVATE KEY", ""))
@@ -234,35 +249,40 @@ func (d *dataCentre) secrets() []string {
 		slices.MaxFunc(profileKey, func(a, b string) int { return len(a) - len(b) })}
 }
 
-// keepsSecrets searches all states, plans and output of Terraform, the arguments of programs, and the machines' logs.
-func (d *dataCentre) keepsSecrets(secrets []string) {
+// checkNoLeaks searches for the secrets in Terraform's states, plans and output, in the arguments of
+// programs, and in the machines' logs.
+func (d *dataCentre) checkNoLeaks(secrets []string) {
 	d.t.Helper()
 	places := map[string]string{"Terraform": d.does("cat printed"), "arguments": d.does("cat arguments")}
 	for _, m := range d.running() {
-		places[m.id] = m.does("cat /var/log/arguments; journalctl; [ ! -e /etc/iapmesh/join.key ]; " +
+		places[m.id] = m.runShell("cat /var/log/arguments; journalctl; [ ! -e /etc/iapmesh/join.key ]; " +
 			"[ ! -e /var/lib/iapmesh-terraform/profile ]")
 	}
+
 	if !strings.Contains(places["arguments"], "key issue") || !strings.Contains(places[d.byName["us-1"].id], "key generate") {
-		d.t.Error("arguments were not recorded")
+		d.t.Error("the argument logs lack \"key issue\" or \"key generate\", so the wrapper scripts did not record the commands")
 	}
+
 	for place, text := range places {
 		for i, secret := range secrets {
 			if strings.Contains(text, secret) {
-				d.t.Errorf("secret %d is in %s", i, place)
+				d.t.Errorf("secret number %d leaked into %s", i, place)
 			}
 		}
 	}
 }
 
-const isEmpty = `[ ! -e /usr/bin/iapmesh ]; [ ! -e /var/lib/iapmesh-terraform ]; [ -z "$(find /etc/iapmesh /var/lib/iapmesh -type f 2>/dev/null)" ]
+const requireUninstalled = `[ ! -e /usr/bin/iapmesh ]; [ ! -e /var/lib/iapmesh-terraform ]; [ -z "$(find /etc/iapmesh /var/lib/iapmesh -type f 2>/dev/null)" ]
 	if systemctl is-active iapmesh; then exit 1; fi`
 
-// TestReleaseRunsOnHosts takes deploy/terraform/modules/hosts through the life of a mesh.
+// TestReleaseRunsOnHosts uses deploy/terraform/modules/hosts to create, extend, upgrade, repair and destroy
+// a mesh.
 func TestReleaseRunsOnHosts(t *testing.T) {
 	t.Parallel()
 	harness.NeedsReleaseTools(t, "terraform", "ssh", "jq", "ip", "systemd-nspawn")
 	d := newDataCentre(t)
 	d.must(harness.Exec("cp", "testdata/hosts.tf", d.Dir))
+
 	hosts := map[string]hostEntry{
 		"ap-1": d.machine("ap-1", "10.3.0.1", "ap-south", "control", "proxy"),
 		"eu-1": d.machine("eu-1", "10.1.0.1", "eu-west", "control", "proxy", "aggregator"),
@@ -272,53 +292,55 @@ func TestReleaseRunsOnHosts(t *testing.T) {
 		Package: map[string]string{"file": d.only(os.Getenv("IAPMESH_PREVIOUS") + "/*_amd64.deb")}}
 	d.terraform("terraform init")
 
-	t.Log("a machine has another host key")
+	t.Log("the apply installs nothing if a machine has the wrong host key")
 	right := hosts["us-1"]
 	hosts["us-1"] = hostEntry{Address: right.Address, Region: right.Region, Roles: right.Roles,
 		HostKey: hosts["eu-1"].HostKey}
 	d.refuses("apply", "10.2.0.1 does not have the host key that you gave")
 	for _, m := range d.running() {
-		m.does(isEmpty)
+		m.runShell(requireUninstalled)
 	}
 	hosts["us-1"] = right
 
-	t.Log("three regions")
-	d.applies()
+	t.Log("create a mesh in three regions")
+	d.applyUntilStable()
 	first := d.hasNodes(3, "ap-1", "eu-1", "us-1")
 	secrets := d.secrets()
 	stopOrders := sendOrders(t, d.users())
 	defer stopOrders()
 
-	t.Log("without the profile, there is no second mesh")
+	t.Log("if the profile is missing, the apply fails instead of creating a second mesh")
 	d.does("mv prod.json kept.json")
 	d.refuses("apply -replace=module.mesh.terraform_data.rollout", "but there is no profile")
 	d.does("mv kept.json prod.json")
 
-	t.Log("a configuration that iapmesh refuses")
+	t.Log("an invalid node configuration is refused")
 	d.variables.LogLevel = "loud"
 	d.refuses("apply", "iapmesh refuses the new node.yaml")
 	d.variables.LogLevel = "info"
 
-	t.Log("a node is added, and another module joins one")
+	t.Log("add a node, and join another one from a second module")
 	hosts["eu-2"] = d.machine("eu-2", "10.1.0.2", "eu-west", "proxy")
 	guest := d.machine("guest", "10.2.0.2", "us-east", "aggregator")
 	harness.WriteFile(t, filepath.Join(d.Dir, "known_hosts"), guest.Address+" "+guest.HostKey+"\n")
 	guest.HostKey = ""
 	d.variables.Guests["guest"] = guest
-	d.applies()
+	d.applyUntilStable()
 	before := d.hasNodes(3, "ap-1", "eu-1", "eu-2", "guest", "us-1")
 	d.haveNotRestarted(first, before)
-	d.byName["guest"].does("[ ! -e /etc/iapmesh/files/apps.key ]")
+	d.byName["guest"].runShell("[ ! -e /etc/iapmesh/files/apps.key ]")
 
-	t.Log("an upgrade")
+	t.Log("an upgrade restarts the nodes one at a time")
 	stopWatching := d.oneAtATime("ap-1", "eu-1", "eu-2", "guest", "us-1")
 	d.variables.Package = d.download()
-	d.applies()
+	d.applyUntilStable()
 	stopWatching()
+
 	version := strings.Fields(d.does("iapmesh version"))[1]
 	for name, n := range d.hasNodes(3, "ap-1", "eu-1", "eu-2", "guest", "us-1") {
 		if n.Report.Version != version || n.Report.Version == before[name].Report.Version || n.Node.Id != before[name].Node.Id {
-			t.Errorf("%s is now %s with %s, want %s with %s", name, n.Node.Id, n.Report.Version, before[name].Node.Id, version)
+			t.Errorf("after the upgrade, %s has ID %s and version %s, want ID %s and the new version %s",
+				name, n.Node.Id, n.Report.Version, before[name].Node.Id, version)
 		}
 	}
 	d.does(requireNoWarnings)
@@ -327,48 +349,50 @@ func TestReleaseRunsOnHosts(t *testing.T) {
 	d.does("iapmesh status -o json | jq -e '.nodes[] | select(.leader).node.name == \"ap-1\"' || iapmesh control transfer ap-1")
 	old := d.byName["ap-1"]
 	hosts["ap-1"] = d.machine("ap-1", "10.3.0.2", "ap-south", "control", "proxy")
-	d.applies()
+	d.applyUntilStable()
 	d.hasNodes(3, "ap-1", "eu-1", "eu-2", "guest", "us-1")
-	old.does(isEmpty)
+	old.runShell(requireUninstalled)
 	stopOrders()
-	d.keepsSecrets(append(secrets, d.secrets()...))
+	d.checkNoLeaks(append(secrets, d.secrets()...))
 
-	t.Log("the machine of a control node is rebuilt, and that of a removed proxy is gone")
+	t.Log("rebuild a control node's machine, and remove a proxy whose machine is already gone")
 	d.terminate(d.byName["us-1"])
 	d.terminate(d.byName["eu-2"])
 	delete(hosts, "eu-2")
 	hosts["us-1"] = d.machine("us-1", "10.2.0.1", "us-east", "control", "proxy")
-	d.applies()
+	d.applyUntilStable()
 	if d.hasNodes(3, "ap-1", "eu-1", "guest", "us-1")["us-1"].Node.Id == before["us-1"].Node.Id {
-		t.Error("on an empty machine, the node is the same")
+		t.Error("us-1 kept its node ID on a rebuilt machine, want a new ID")
 	}
 
-	t.Log("a revoked machine gets nothing, also if it looks empty")
+	t.Log("a revoked node's machine gets no configuration or key, even if it looks empty")
 	d.does("iapmesh node revoke guest --reason stolen")
 	const guestRollout = "apply -target=module.guests -replace=module.guests.terraform_data.rollout"
 	const unchanged = `[ "$(cat /etc/iapmesh/node.yaml)" = mine ]; [ ! -e /etc/iapmesh/join.key ]`
-	d.byName["guest"].does("systemctl stop iapmesh; echo mine >/etc/iapmesh/node.yaml")
-	d.refuses(guestRollout, "this node is revoked")
-	d.byName["guest"].does(unchanged + "; cd /var/lib; tar -cf /kept iapmesh*; rm -r iapmesh/* iapmesh-terraform")
-	d.refuses(guestRollout, "this node is revoked")
-	d.byName["guest"].does(unchanged + "; tar -C /var/lib -xf /kept")
 
-	t.Log("the repairs of the README")
-	d.byName["us-1"].does("systemctl stop iapmesh")
+	d.byName["guest"].runShell("systemctl stop iapmesh; echo mine >/etc/iapmesh/node.yaml")
+	d.refuses(guestRollout, "this node is revoked")
+	d.byName["guest"].runShell(unchanged + "; cd /var/lib; tar -cf /kept iapmesh*; rm -r iapmesh/* iapmesh-terraform")
+	d.refuses(guestRollout, "this node is revoked")
+	d.byName["guest"].runShell(unchanged + "; tar -C /var/lib -xf /kept")
+
+	t.Log("the README's repair command recovers a stopped node and a revoked node")
+	d.byName["us-1"].runShell("systemctl stop iapmesh")
 	d.terraform(`terraform apply -auto-approve -replace=module.mesh.terraform_data.rollout ` +
 		`-replace='module.guests.terraform_data.node["guest"]'`)
 	d.hasNodes(3, "ap-1", "eu-1", "guest", "us-1")
 
-	t.Log("everything is destroyed, and one machine is gone already")
+	t.Log("destroy everything while one machine is already gone")
 	d.terminate(d.byName["us-1"])
 	d.refuses("destroy", "set IAPMESH_FORGET=us-1")
 	d.does(`iapmesh status -o json | jq -e '[.nodes[].node | select(.name == "guest").state] | sort ==
 		["NODE_STATE_LEFT", "NODE_STATE_REVOKED"]'`)
 	d.terraform("IAPMESH_FORGET=us-1 terraform destroy -auto-approve")
+
 	for _, m := range d.running() {
-		m.does(isEmpty)
+		m.runShell(requireUninstalled)
 	}
-	d.byName["eu-1"].does("find /var/lib/iapmesh-audit-*/audit -name '*.segment' | grep .")
-	d.byName["ap-1"].does("find /var/lib/iapmesh-audit-*/spool -name '*.segment' | grep .")
+	d.byName["eu-1"].runShell("find /var/lib/iapmesh-audit-*/audit -name '*.segment' | grep .")
+	d.byName["ap-1"].runShell("find /var/lib/iapmesh-audit-*/spool -name '*.segment' | grep .")
 	d.does(`[ -z "$(terraform state list)" ] && [ ! -e prod.json ]`)
 }

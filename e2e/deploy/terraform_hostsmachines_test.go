@@ -94,7 +94,7 @@ func plannedChanges(tf *terraform, flags string) []string {
 	return changes
 }
 
-// takeSteps returns what the simulated module and machines have done since the last call.
+// takeSteps returns the steps that the simulated module and machines have logged since the last call.
 func takeSteps(tf *terraform) []string {
 	file := filepath.Join(tf.dir, "steps")
 	steps := strings.FieldsFunc(string(must.Get(os.ReadFile(file))), func(r rune) bool { return r == '\n' })
@@ -137,22 +137,22 @@ func TestTerraformReplacesMachinesOneAtATime(t *testing.T) {
 	wantHostsWarnings(tf, "plan -refresh-only -var=controls=a,b")
 	tf.run("plan -var=skip=true -var=image=2")
 
-	t.Log("the mesh needs b, so its machine stays, and does not count as replaced afterwards")
+	t.Log("the machine of b is not replaced while the mesh needs it, and the failed attempt does not count as a replacement")
 	needed := *tf
 	needed.env = append(slices.Clone(tf.env), "NEEDED=b")
 	needed.refuses("apply -auto-approve"+replaceFlags("b"), "local-exec provisioner error")
 	awaitNextSecond(t)
 
-	t.Log("a replaced machine rejoins, and only its key is pinned again")
+	t.Log("a replaced machine rejoins, and only its host key is pinned again")
 	changes := plannedChanges(tf, replaceFlags("a"))
 	pinned := slices.DeleteFunc(changes, func(change string) bool { return !strings.Contains(change, "host_key[") })
 	if want := []string{`delete+create host_key["a"]`}; !slices.Equal(pinned, want) {
-		t.Errorf("changes of host keys = %q, want %q", pinned, want)
+		t.Errorf("planned changes to host keys = %q, want %q", pinned, want)
 	}
 	wantHostsWarnings(tf, "apply plan")
 	want := []string{"retire a", "destroy a", "in_turn join_mesh a"}
 	if steps := takeSteps(tf); !slices.Equal(steps, want) {
-		t.Errorf("steps = %q, want %q", steps, want)
+		t.Errorf("steps of the machine replacement = %q, want %q", steps, want)
 	}
 
 	t.Log("a node leaves before its machine is destroyed")
@@ -173,7 +173,7 @@ type sshMachine struct {
 
 	mu      sync.Mutex
 	key     ssh.Signer
-	booting int // the number of logins that it still refuses, each time with another host key
+	booting int // how many more logins the server refuses; its host key changes after each refusal
 	logins  int
 }
 
@@ -248,7 +248,7 @@ func (m *sshMachine) state() (hostKey string, logins int) {
 	return strings.TrimSpace(string(ssh.MarshalAuthorizedKey(m.key.PublicKey()))), m.logins
 }
 
-// The module's real scripts and OpenSSH's client log in to the machines.
+// This test uses the module's real scripts and the OpenSSH client to log in to fake machines.
 func TestTerraformPinsHostKeyOfFirstLogin(t *testing.T) {
 	t.Parallel()
 	for _, program := range []string{"jq", "ssh"} {
@@ -261,6 +261,7 @@ func TestTerraformPinsHostKeyOfFirstLogin(t *testing.T) {
 	must.Do(t, os.Symlink(harness.Binary(t), filepath.Join(bin, "iapmesh")))
 	tf.env = append(tf.env, "PATH="+bin+":"+os.Getenv("PATH"), "SSH_AUTH_SOCK=")
 	slow, stuck := startSSHMachine(t, 1), startSSHMachine(t, 1000)
+
 	configure := func(slowID string) {
 		harness.WriteFile(t, filepath.Join(tf.dir, "terraform.tfvars"), fmt.Sprintf(`
 			trust_domain    = "mesh.example.com"
@@ -302,7 +303,7 @@ func TestTerraformPinsHostKeyOfFirstLogin(t *testing.T) {
 		t.Errorf("logins to the machine with a changed key = %d, want 0", logins)
 	}
 
-	t.Log("a new ID renews the trust in that machine only")
+	t.Log("a new machine ID pins a new host key for that machine only")
 	pinned, _ := stuck.state()
 	stuck.rebuild()
 	configure("i-2")
@@ -310,7 +311,7 @@ func TestTerraformPinsHostKeyOfFirstLogin(t *testing.T) {
 	wantPinned("slow", slow)
 	tf.run(`state show terraform_data.host_key["stuck"]`, pinned)
 
-	t.Log("a key that never reached the state stops the plan, until the login is repeated")
+	t.Log("a host key that was never saved to the state stops the plan until the first login is repeated")
 	const loginAgain = ` -replace=terraform_data.first_login["stuck"]`
 	tf.run("apply -auto-approve -target=terraform_data.first_login" + loginAgain)
 	changeComputer()

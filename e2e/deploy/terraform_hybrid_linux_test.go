@@ -25,7 +25,8 @@ import (
 
 const hybridExample = "deploy/terraform/examples/hybrid"
 
-// hybrid is what the example's README requires: a data centre and a cluster that reach each other.
+// hybrid is the environment that the hybrid example's README requires: a data centre and a Kubernetes
+// cluster that can reach each other.
 type hybrid struct {
 	*dataCentre
 	cluster *harness.KubeCluster
@@ -42,11 +43,13 @@ func TestReleaseHybridExample(t *testing.T) {
 	before := h.readsStatus("eu-1", "eu-2", "eu-3", "us-0", "us-1")
 
 	t.Log("one sign-in opens both applications through both regions")
+
 	machine := func(ctx context.Context, network, _ string) (net.Conn, error) {
 		return h.office.Dial(ctx, network, "10.1.0.2:443")
 	}
 	pods := h.cluster.DialService("us --namespace iapmesh", "443")
 	jar := h.signsIn(pods)
+
 	entrances := map[string]*http.Client{}
 	for name, dial := range map[string]dialFunc{"a machine": machine, "the pods": pods} {
 		entrances[name] = dev.Client(dev.Config{CA: h.authority.Pool(), Dial: dial, NoRedirects: true,
@@ -63,7 +66,7 @@ func TestReleaseHybridExample(t *testing.T) {
 	h.follows("## Rotate")
 	h.does("iapmesh key rotate " + before["eu-2"].Node.BoundKey + " --wait --key-out eu-2.key")
 	if h.does(readKey) == old {
-		t.Error("the Secret has the old key")
+		t.Error("the Kubernetes Secret still has the old join key after the rotation")
 	}
 	harness.Eventually(t, machineWithin, "the nodes are bound to the new keys", func() error {
 		after := h.readsStatus("eu-1", "eu-2", "eu-3", "us-0", "us-1")
@@ -72,7 +75,7 @@ func TestReleaseHybridExample(t *testing.T) {
 				return errors.New(name + " has its old key")
 			}
 			if !after[name].Report.StartedAt.AsTime().Equal(before[name].Report.StartedAt.AsTime()) {
-				t.Fatalf("%s has restarted", name)
+				t.Fatalf("%s restarted during the key rotation, want it to keep running", name)
 			}
 		}
 		return nil
@@ -91,17 +94,17 @@ func TestReleaseHybridExample(t *testing.T) {
 	places := h.does("cat terraform.tfstate* printed arguments")
 	for i, secret := range []string{"iapk_", "PRIVATE KEY", hybridClientSecret} {
 		if strings.Contains(places, secret) {
-			t.Errorf("secret %d is in Terraform's state or output, or in arguments", i)
+			t.Errorf("secret number %d leaked into Terraform's state or output, or into command arguments", i)
 		}
 	}
 
 	t.Log("everything is destroyed")
 	h.does(`terraform destroy; [ -z "$(kubectl get pods,pvc --namespace iapmesh -o name)" ]`)
 	if err := outsider.Wait(); outsider.ProcessState.ExitCode() != 3 {
-		t.Errorf("a node that Terraform does not know has not ended as revoked: %v", err)
+		t.Errorf("after destroy, the node that joined outside Terraform exited with %v, want exit status 3 (revoked)", err)
 	}
 	for _, m := range h.running() {
-		m.does(isEmpty)
+		m.runShell(requireUninstalled)
 	}
 }
 
@@ -113,6 +116,7 @@ func newHybrid(t *testing.T) *hybrid {
 	t.Helper()
 	h := &hybrid{cluster: harness.StartKubernetes(t), dataCentre: newDataCentre(t),
 		ana: idp.User{Username: "ana@example.com", Password: harness.UserSecret, Groups: []string{"staff"}}}
+
 	resolver := filepath.Join(h.image, "etc/resolv.conf")
 	h.must(errors.Join(os.RemoveAll(resolver), os.WriteFile(resolver, []byte("nameserver "+harness.KubeAddress), 0o644)))
 
@@ -120,6 +124,7 @@ func newHybrid(t *testing.T) *hybrid {
 		"sso.example.com", "sso.example.com:9443",
 		`user = "admin"`, `user = "admin", config_file = "/dev/null", identity_file = "`+h.Dir+`/id"`,
 	).Replace(readmeExample(t, hybridExample, "## Deploy", "hcl"))
+
 	h.connect(h.office)
 	for i := 1; i <= 3; i++ {
 		name := fmt.Sprint("eu-", i)
@@ -133,6 +138,7 @@ func newHybrid(t *testing.T) *hybrid {
 	h.must(os.CopyFS(filepath.Join(home, "deploy"), os.DirFS("../deploy")))
 	h.does("ln -s $PWD/arguments " + filepath.Join(home, hybridExample))
 	h.Dir = filepath.Join(home, hybridExample)
+
 	cert, key, err := h.authority.WriteLeaf(t.TempDir(), "apps", "auth.example.com", "wiki.example.com",
 		"shop.example.com")
 	h.must(errors.Join(err, harness.Exec("cp", cert, h.Dir+"/apps.crt"), harness.Exec("cp", key, h.Dir+"/apps.key")))
@@ -141,7 +147,7 @@ func newHybrid(t *testing.T) *hybrid {
 	harness.WriteFile(t, home+"/terraformrc", fmt.Sprintf(
 		"provider_installation {\n filesystem_mirror { path = %q }\n filesystem_mirror { path = %q }\n}\n",
 		h.cluster.Programs+"/plugins", os.Getenv("IAPMESH_RELEASE")+"/terraform"))
-	// A kubectl that fails after the mesh has rotated the key.
+	// Install a broken kubectl in broken/, which fails only after the mesh has rotated the key.
 	h.does(`mkdir broken; printf '#!/bin/sh\n[ "$1" = get ]\n' >broken/kubectl; chmod +x broken/kubectl`)
 
 	h.Profile = "hybrid"
@@ -149,7 +155,7 @@ func newHybrid(t *testing.T) *hybrid {
 		"PATH="+h.does("echo $PATH")+":"+h.cluster.Programs+"/bin", "KUBECONFIG="+h.cluster.Dir+"/kubeconfig",
 		"TF_CLI_CONFIG_FILE="+home+"/terraformrc", "TF_CLI_ARGS_apply=-auto-approve",
 		"TF_CLI_ARGS_destroy=-auto-approve", "TF_VAR_client_secret="+hybridClientSecret)
-	h.Start = func(cmd *exec.Cmd) error { // with the cluster's DNS
+	h.Start = func(cmd *exec.Cmd) error { // run commands with the cluster's DNS resolver
 		cmd.Args = append([]string{"unshare", "--mount", "sh", "-ec",
 			`mount --bind "$0" /etc/resolv.conf; exec "$@"`, resolver, cmd.Path}, cmd.Args[1:]...)
 		cmd.Path = "/usr/bin/unshare"
@@ -158,7 +164,8 @@ func newHybrid(t *testing.T) *hybrid {
 	return h
 }
 
-// connect lays a cable between a host and the cluster, with routes to the cluster's machine and its pods.
+// connect links a host to the cluster with a veth pair, and adds routes to the cluster's machine and its
+// pods.
 func (h *hybrid) connect(host *hosts.Host) {
 	h.t.Helper()
 	cable := fmt.Sprint("dc", host.Address().As4()[3])
@@ -172,22 +179,24 @@ func (h *hybrid) connect(host *hosts.Host) {
 		cable, host.Address(), harness.KubeAddress))
 }
 
-// servesProviderAndApplications runs wiki in the data centre and shop in the cluster. Both say who calls them.
+// servesProviderAndApplications starts the identity provider, the application wiki in the data centre, and
+// the application shop in the cluster. Both applications respond with the caller's address.
 func (h *hybrid) servesProviderAndApplications() {
 	h.t.Helper()
+
 	provider, err := idp.New(idp.Config{Issuer: "https://sso.example.com:9443", ClientID: "iapmesh",
 		ClientSecret: hybridClientSecret, Users: []idp.User{h.ana},
 		RedirectURIs: []string{"https://auth.example.com/.iapmesh/callback"}})
 	h.must(err)
 	h.serve(h.office, 9443, provider.Handler(), "sso.example.com")
 
-	tellsCaller := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+	echoRemoteAddr := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		_, _ = io.WriteString(w, r.RemoteAddr)
 	})
-	h.serve(h.office, 8000, tellsCaller)
+	h.serve(h.office, 8000, echoRemoteAddr)
 	clusterHost, err := hosts.Open(fmt.Sprintf("/proc/%d/ns/net", h.cluster.PID))
 	h.must(err)
-	h.serve(clusterHost, 8080, tellsCaller)
+	h.serve(clusterHost, 8080, echoRemoteAddr)
 	h.cluster.Write("shop.yaml", `---
 {apiVersion: v1, kind: Service, metadata: {name: shop}, spec: {ports: [{port: 8080}]}}
 ---
@@ -203,6 +212,7 @@ func (h *hybrid) startsOutsider() *exec.Cmd {
  roles: [proxy], data_dir: outsider, tls: {certificates: [{cert_file: apps.crt, key_file: apps.key}]},
  listen: {mesh: "%[1]s:7443", gossip: "%[1]s:7946", proxy: "%[1]s:8443", ops: "127.0.0.1:9464"},
  join: {addresses: ["10.1.0.1:7443"], key: {file: eu-2.key}}}`, officeAddress))
+
 	ctx, cancel := context.WithTimeout(h.t.Context(), 2*machineWithin)
 	h.t.Cleanup(cancel)
 	node := exec.CommandContext(ctx, harness.Binary(h.t), "run", "--config", "outsider.yaml")
@@ -219,12 +229,14 @@ func (h *hybrid) follows(heading string) {
 	h.does("{\n" + readmeExample(h.t, hybridExample, heading, "sh") + "} 2>&1 | tee -a printed")
 }
 
-// readsStatus asks by grpcurl, and wants exactly these nodes, all live.
+// readsStatus gets the mesh's status with the README's grpcurl command, and checks that the mesh has
+// exactly the named nodes, all of them live.
 func (h *hybrid) readsStatus(names ...string) map[string]*iapmeshv1.NodeStatus {
 	h.t.Helper()
 	var response iapmeshv1.GetStatusResponse
 	text := h.does(readmeExample(h.t, hybridExample, "## Read the status", "sh"))
 	h.must(protojson.Unmarshal([]byte(text), &response))
+
 	nodes, live := map[string]*iapmeshv1.NodeStatus{}, []string{}
 	for _, n := range response.GetStatus().GetNodes() {
 		if nodes[n.Node.Name] = n; n.Live {
@@ -232,7 +244,7 @@ func (h *hybrid) readsStatus(names ...string) map[string]*iapmeshv1.NodeStatus {
 		}
 	}
 	if slices.Sort(live); !slices.Equal(live, names) || len(nodes) != len(names) {
-		h.t.Fatalf("want the nodes %q, live are %q:\n%s", names, live, h.does("iapmesh status"))
+		h.t.Fatalf("live nodes = %q, want exactly %q; status:\n%s", live, names, h.does("iapmesh status"))
 	}
 	return nodes
 }
@@ -248,18 +260,21 @@ func (h *hybrid) signsIn(proxy dialFunc) http.CookieJar {
 			return proxy(ctx, network, address)
 		}})
 	defer browser.Client.CloseIdleConnections()
+
 	wiki, err1 := browser.SignIn(h.t.Context(), "https://wiki.example.com/", h.ana.Username, h.ana.Password)
 	shop, err2 := browser.Get(h.t.Context(), "https://shop.example.com/")
 	h.must(errors.Join(err1, err2))
 	for _, page := range []*http.Response{wiki, shop} {
 		if a, err := harness.ReadAnswer(page); err != nil || a.Status != http.StatusOK {
-			h.t.Fatalf("%s: %d %s, %v", a.URL, a.Status, a.Body, err)
+			h.t.Fatalf("GET %s after sign-in: got status %d, body %q, error %v; want 200", a.URL, a.Status, a.Body, err)
 		}
 	}
 	return browser.Client.Jar
 }
 
-// opensApplications wants each application called from its own region, wherever the user comes in, or refused.
+// opensApplications requests both applications through every entrance. If allowed is set, each application
+// must be reached from a proxy in its own region, wherever the user enters. Otherwise every request must be
+// refused.
 func (h *hybrid) opensApplications(entrances map[string]*http.Client, allowed bool) {
 	h.t.Helper()
 	for entrance, client := range entrances {
@@ -271,7 +286,8 @@ func (h *hybrid) opensApplications(entrances map[string]*http.Client, allowed bo
 			served := a.Status == http.StatusOK && strings.HasPrefix(string(a.Body), caller)
 			refused := a.Status == http.StatusUnauthorized || a.Status == http.StatusForbidden
 			if served != allowed || refused == allowed {
-				h.t.Errorf("%s through %s: %d %s", name, entrance, a.Status, a.Body)
+				h.t.Errorf("request to %s through %s: got status %d and body %q, want allowed = %v (if so, from an address that begins with %v)",
+					name, entrance, a.Status, a.Body, allowed, caller)
 			}
 		}
 	}

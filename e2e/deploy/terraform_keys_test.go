@@ -12,7 +12,8 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// callsModules calls each module. Some values are known only after apply, as where the same run makes the VPC.
+// callsModules is a configuration that calls every module. Some values are known only after apply, as they
+// are when the same run creates the VPC.
 const callsModules = `
 terraform {
   required_providers {
@@ -108,20 +109,23 @@ func TestTerraformModulesRefuseMisspeltKeys(t *testing.T) {
 	if err != nil {
 		harness.Lacks(t, "terraform")
 	}
+
 	tf := &terraform{t: t, dir: t.TempDir(), program: program, env: append(os.Environ(), "CHECKPOINT_DISABLE=1",
 		"TF_IN_AUTOMATION=1", "TF_CLI_CONFIG_FILE=/dev/null", "TF_REATTACH_PROVIDERS="+serveAWSSchema(t))}
 	if err := os.CopyFS(tf.dir, os.DirFS("../deploy/terraform/modules")); err != nil {
 		t.Fatal(err)
 	}
+
 	variables, err := filepath.Glob(filepath.Join(tf.dir, "*", "*.tf"))
 	if err != nil {
 		t.Fatal(err)
 	}
 	for _, file := range variables {
 		if text, err := os.ReadFile(file); err != nil || regexp.MustCompile(`\bobject\(`).Match(text) {
-			t.Errorf("%s has the type object, which drops misspelt keys (%v)", file, err)
+			t.Errorf("%s declares an object() type, which silently drops misspelt keys (read error: %v)", file, err)
 		}
 	}
+
 	file := filepath.Join(tf.dir, "main.tf")
 	harness.WriteFile(t, file, callsModules)
 	harness.WriteFile(t, filepath.Join(tf.dir, "plan.tftest.hcl"), `
@@ -134,6 +138,7 @@ func TestTerraformModulesRefuseMisspeltKeys(t *testing.T) {
 		  }
 		}
 		run "plan" { command = plan }`)
+
 	tf.run("init")
 	tf.run("test", "1 passed")
 
@@ -144,12 +149,14 @@ func TestTerraformModulesRefuseMisspeltKeys(t *testing.T) {
 		typo := fmt.Sprintf("typo_%d", i)
 		text, want = strings.Replace(text, key, typo+" = \"x\", "+key, 1), append(want, typo)
 	}
+
 	harness.WriteFile(t, file, text)
 	out, err := tf.try("validate")
 	for _, typo := range want {
-		// Terraform also shows the line, in which "=" follows.
+		// Match the error message itself, because Terraform also prints the source line, which contains the typo
+		// too.
 		if err == nil || !regexp.MustCompile(`(It has|have): [a-z0-9_, ]*`+typo).MatchString(out) {
-			t.Errorf("validate does not refuse %s (%v):\n%s", typo, err, out)
+			t.Errorf("terraform validate does not reject the misspelt key %s (error: %v):\n%s", typo, err, out)
 		}
 	}
 
@@ -193,6 +200,7 @@ func TestTerraformPlansHostsBehindNAT(t *testing.T) {
 		    error_message = "plant-1 needs a private key, and eu-1 must not be replaced"
 		  }
 		}`)
+
 	tf.run("init")
 	tf.run("test", "1 passed")
 }

@@ -29,21 +29,22 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// TestTerraformDeploysAMesh runs the tests of the local module on one host. On another, it plays the life of a mesh:
-// three regions, a key that is rotated, a node that is added, the leader replaced, and the end. Users notice none of it.
+// TestTerraformDeploysAMesh runs the local module's own Terraform tests on one host. On another host, it
+// deploys three regions, rotates a key, adds a node, replaces the leader and destroys the mesh. No user
+// request may fail until the mesh is destroyed.
 func TestTerraformDeploysAMesh(t *testing.T) {
 	t.Parallel()
 	t.Run("the module's own tests", func(t *testing.T) {
 		t.Parallel()
 		m := newModule(t, terraformHost(t))
 		if out := m.terraform("test"); !strings.Contains(out, "3 passed, 0 failed") {
-			t.Errorf("terraform test:\n%s", out)
+			t.Errorf("output of terraform test:\n%s\nwant \"3 passed, 0 failed\"", out)
 		}
-		m.leavesNothing()
+		m.checkNothingLeft()
 	})
 	t.Run("the life of a mesh", func(t *testing.T) {
 		t.Parallel()
-		newModule(t, terraformHost(t)).lives()
+		newModule(t, terraformHost(t)).runLifecycle()
 	})
 }
 
@@ -68,7 +69,7 @@ func terraformHost(t *testing.T) *hosts.Host {
 type module struct {
 	harness.CommandLine
 	host *hosts.Host
-	data string // its data_dir
+	data string // the module's data_dir
 }
 
 func newModule(t *testing.T, host *hosts.Host) *module {
@@ -99,10 +100,12 @@ func (m *module) terraform(args ...string) string {
 
 func (m *module) tryTerraform(args ...string) (string, error) {
 	m.T.Helper()
+
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(m.T.Context()), 5*time.Minute)
 	defer cancel()
 	cmd, out := exec.CommandContext(ctx, "terraform", append(args, "-no-color")...), &harness.Output{}
 	cmd.Env, cmd.Dir, cmd.Stdout, cmd.Stderr = m.Env, m.Dir, out, out
+
 	m.T.Logf("%s: terraform %s", timestamp(), strings.Join(args, " "))
 	err := m.Start(cmd)
 	if err == nil {
@@ -114,7 +117,7 @@ func (m *module) tryTerraform(args ...string) (string, error) {
 	return out.String(), nil
 }
 
-func (m *module) lives() {
+func (m *module) runLifecycle() {
 	t := m.T
 	authority, err := ca.Open(t.TempDir(), "example.com")
 	if err != nil {
@@ -124,16 +127,17 @@ func (m *module) lives() {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	m.Env = append(m.Env, fmt.Sprintf("TF_VAR_certificate={cert_file=%q, key_file=%q}", cert, key))
 	m.terraform("apply")
 	m.printLogsOnFailure("eu-west-1", "us-east-1", "ap-south-1")
 	bootstrap := filepath.Join(m.data, "bootstrap.key")
-	m.keepsSecret(bootstrap)
+	m.checkBootstrapKeyIsPrivate(bootstrap)
 
-	m.servesOrders()
+	m.startEchoApp()
 	stopOrders := sendOrders(t, dev.Config{CA: authority.Pool(), Dial: m.dial, Timeout: 10 * time.Second})
 	defer stopOrders()
-	m.isWhole(3)
+	m.awaitLiveNodes(3)
 
 	successor := filepath.Join(m.data, "successor.key")
 	m.Run("key", "rotate", "bootstrap", "--grace=0s", "--key-out", successor)
@@ -146,22 +150,23 @@ func (m *module) lives() {
 		ap-south-1 = {region = "ap-south", port = 28420}
 		eu-west-2  = {region = "eu-west", port = 28430}}`)
 	if out := m.terraform("apply"); !strings.Contains(out, "1 added, 0 changed, 0 destroyed") {
-		t.Errorf("to add a node changes more:\n%s", out)
+		t.Errorf("the apply that adds a node printed:\n%s\nwant \"1 added, 0 changed, 0 destroyed\"", out)
 	}
 	m.printLogsOnFailure("eu-west-2")
-	before, leader := m.isWhole(4)
+
+	before, leader := m.awaitLiveNodes(4)
 	m.terraform("apply", fmt.Sprintf("-replace=terraform_data.node[%q]", leader))
 	m.printLogsOnFailure(leader)
-	if after, _ := m.isWhole(4); after[leader] == before[leader] {
-		t.Errorf("%s is still node %s", leader, before[leader])
+	if after, _ := m.awaitLiveNodes(4); after[leader] == before[leader] {
+		t.Errorf("%s still has the node ID %s after it was replaced, want a new ID", leader, before[leader])
 	}
 	if out := m.terraform("plan"); !strings.Contains(out, "No changes") {
-		t.Errorf("a second plan wants to change something:\n%s", out)
+		t.Errorf("the plan after the apply has changes, want none:\n%s", out)
 	}
 
 	stopOrders()
 	m.terraform("destroy")
-	m.leavesNothing()
+	m.checkNothingLeft()
 }
 
 // printLogsOnFailure prints the logs of running nodes at the end of a failed test. It opens the files now,
@@ -186,7 +191,7 @@ func (m *module) printLogsOnFailure(nodes ...string) {
 			if err != nil {
 				m.T.Error(err)
 			}
-			m.T.Logf("log of the node that was %s at %s:\n%s", name, opened, text)
+			m.T.Logf("log of the node %s, opened at %s:\n%s", name, opened, text)
 		})
 	}
 }
@@ -194,9 +199,9 @@ func (m *module) printLogsOnFailure(nodes ...string) {
 // timestamp returns the current time, for comparison with the nodes' logs.
 func timestamp() string { return time.Now().Format("15:04:05.000Z07:00") }
 
-// isWhole waits until so many nodes are live and three of them vote. It returns the nodes' ids by
-// name, and which one leads.
-func (m *module) isWhole(nodes int) (ids map[string]string, leader string) {
+// awaitLiveNodes waits until the given number of nodes are live and three of them vote. It returns the
+// nodes' IDs by name, and the leader's name.
+func (m *module) awaitLiveNodes(nodes int) (ids map[string]string, leader string) {
 	m.T.Helper()
 	ids = map[string]string{}
 	harness.Eventually(m.T, harness.ReadyWithin, fmt.Sprintf("%d nodes are live", nodes), func() error {
@@ -225,27 +230,30 @@ func (m *module) isWhole(nodes int) (ids map[string]string, leader string) {
 	return ids, leader
 }
 
-// keepsSecret looks for the bootstrap key in all that Terraform has written. It must be in its file only.
-func (m *module) keepsSecret(file string) {
+// checkBootstrapKeyIsPrivate checks that the bootstrap key's file has mode 0600, and that the key appears
+// in no file in Terraform's directory.
+func (m *module) checkBootstrapKeyIsPrivate(file string) {
 	m.T.Helper()
 	key, err := os.ReadFile(file)
 	if err != nil {
 		m.T.Fatal(err)
 	}
 	if info, err := os.Stat(file); err != nil || info.Mode().Perm() != 0o600 {
-		m.T.Errorf("%s: %v, %v", file, info, err)
+		m.T.Errorf("stat %s = %v (error: %v), want a file with mode 0600", file, info, err)
 	}
+
 	secret := bytes.TrimSpace(key)
 	if !bytes.HasPrefix(secret, []byte("iapk_")) {
-		m.T.Fatalf("%s holds %.8q…", file, secret)
+		m.T.Fatalf("%s begins with %.8q, want a key with the prefix iapk_", file, secret)
 	}
+
 	err = filepath.WalkDir(m.Dir, func(path string, d fs.DirEntry, err error) error {
 		if err != nil || !d.Type().IsRegular() {
 			return err
 		}
 		written, err := os.ReadFile(path)
 		if bytes.Contains(written, secret) {
-			m.T.Errorf("%s holds the bootstrap key", path)
+			m.T.Errorf("the bootstrap key leaked into %s", path)
 		}
 		return err
 	})
@@ -254,9 +262,9 @@ func (m *module) keepsSecret(file string) {
 	}
 }
 
-// servesOrders runs an application, and tells the mesh about it. An answer takes a moment, so that requests are always
-// under way.
-func (m *module) servesOrders() {
+// startEchoApp starts an application that echoes request bodies, and creates a route for it. The
+// application responds slowly, so that some requests are always in flight.
+func (m *module) startEchoApp() {
 	m.T.Helper()
 	l, err := m.host.Listen(8080)
 	if err != nil {
@@ -268,6 +276,7 @@ func (m *module) servesOrders() {
 	})}
 	go func() { _ = s.Serve(l) }()
 	m.T.Cleanup(func() { _ = s.Close() })
+
 	route := filepath.Join(m.Dir, "route.yaml")
 	err = os.WriteFile(route, []byte("{kind: Route, name: app, hosts: [apps.example.com], "+
 		"upstreams: [{url: 'http://127.0.0.1:8080'}], allow: [{anyone: true}]}"), 0o600)
@@ -277,7 +286,8 @@ func (m *module) servesOrders() {
 	m.Run("apply", "--wait", "-f", route)
 }
 
-// dial connects a user to any node that accepts connections, as a browser does that knows several addresses.
+// dial connects to any node that accepts the connection, like a browser whose DNS lookup returned several
+// addresses.
 func (m *module) dial(ctx context.Context, network, _ string) (net.Conn, error) {
 	var refused error
 	for _, i := range rand.Perm(4) {
@@ -290,15 +300,15 @@ func (m *module) dial(ctx context.Context, network, _ string) (net.Conn, error) 
 	return nil, refused
 }
 
-// leavesNothing looks for files and processes of a mesh that was destroyed. Without a process, the host has no port
-// that is listened on, and ends with the test.
-func (m *module) leavesNothing() {
+// checkNothingLeft checks that a destroyed mesh has left no files or processes. If no process remains, no
+// port is in use either, and the host's namespace disappears with the test.
+func (m *module) checkNothingLeft() {
 	m.T.Helper()
 	if left, err := os.ReadDir(filepath.Dir(m.data)); err != nil || len(left) > 0 {
-		m.T.Errorf("the mesh leaves %v behind (%v)", left, err)
+		m.T.Errorf("files after destroy = %v (error: %v), want none", left, err)
 	}
 	if running := processesOn(m.T, m.host); len(running) > 0 {
-		m.T.Errorf("processes still run: %v", running)
+		m.T.Errorf("processes after destroy = %v, want none", running)
 	}
 }
 
@@ -333,19 +343,20 @@ func processesOn(t testing.TB, host *hosts.Host) map[int]string {
 func killProcessesOn(t testing.TB, host *hosts.Host) {
 	t.Helper()
 	for pid := range processesOn(t, host) {
-		_ = syscall.Kill(pid, syscall.SIGKILL) // it may have ended
+		_ = syscall.Kill(pid, syscall.SIGKILL) // the process may already have exited
 	}
 }
 
-// sendOrders sends requests without a pause until the returned function is called. None may fail. They have the method
-// POST, because a client does not send these again by itself when a connection breaks.
+// sendOrders sends requests continuously until the returned function is called, and fails the test if any
+// request fails. The requests use POST, because an HTTP client does not retry those by itself when a
+// connection breaks.
 func sendOrders(t testing.TB, c dev.Config) (stop func()) {
 	var users sync.WaitGroup
 	ctx, cancel := context.WithCancel(t.Context())
-	for name, how := range map[string]struct{ http1, anew bool }{
+	for name, how := range map[string]struct{ http1, reconnect bool }{
 		"an open HTTP/2 connection":   {},
 		"an open HTTP/1.1 connection": {http1: true},
-		"new connections":             {anew: true},
+		"new connections":             {reconnect: true},
 	} {
 		c.NoHTTP2 = how.http1
 		client := dev.Client(c)
@@ -355,21 +366,21 @@ func sendOrders(t testing.TB, c dev.Config) (stop func()) {
 			for ; ctx.Err() == nil; n++ {
 				answer, err := client.Post("https://apps.example.com/", "text/plain", strings.NewReader("an order"))
 				if err != nil {
-					t.Errorf("%s: over %s, request %d: %v", timestamp(), name, n, err)
+					t.Errorf("%s: over %s, request %d failed: %v", timestamp(), name, n, err)
 					return
 				}
 				text, err := io.ReadAll(answer.Body)
 				answer.Body.Close()
 				if err != nil || string(text) != "an order" {
-					t.Errorf("%s: over %s, request %d: %s %.200s, %v",
+					t.Errorf("%s: over %s, request %d: got status %s, body %.200q, error %v; want the body echoed",
 						timestamp(), name, n, answer.Status, text, err)
 					return
 				}
-				if how.anew {
+				if how.reconnect {
 					client.CloseIdleConnections()
 				}
 			}
-			t.Logf("over %s: %d requests", name, n)
+			t.Logf("over %s: %d requests succeeded", name, n)
 		})
 	}
 	return func() {

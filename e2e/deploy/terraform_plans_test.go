@@ -20,7 +20,8 @@ func plannedHost(id string, roles ...string) map[string]any {
 		"host_key": "ssh-ed25519 AAAA" + id}
 }
 
-// appliedHosts applies modules/hosts with a script that only reads its spec. set writes other hosts.
+// appliedHosts applies modules/hosts with a stub rollout script that only reads its spec. The returned
+// function set replaces the hosts variable.
 func appliedHosts(t *testing.T, hosts plannedHosts) (tf *terraform, set func(plannedHosts)) {
 	t.Helper()
 	tf = inModule(t, "hosts")
@@ -35,6 +36,7 @@ func appliedHosts(t *testing.T, hosts plannedHosts) (tf *terraform, set func(pla
 		}
 		harness.WriteFile(t, filepath.Join(tf.dir, "terraform.tfvars.json"), string(text))
 	}
+
 	set(hosts)
 	harness.WriteFile(t, filepath.Join(tf.dir, "outputs.tf"), "") // only a root module keeps its outputs in the state
 	tf.run("init")
@@ -43,11 +45,12 @@ func appliedHosts(t *testing.T, hosts plannedHosts) (tf *terraform, set func(pla
 	return tf, set
 }
 
-// awaitNextSecond lets the next plan have another time than the last, as it has for a user.
+// awaitNextSecond waits until the clock's second changes, so that the next plan has a different timestamp
+// from the last one, as it would for a real user.
 func awaitNextSecond(t *testing.T) {
 	t.Helper()
 	applied := time.Now().Unix()
-	harness.Eventually(t, harness.ReadyWithin, "a plan has another time", func() error {
+	harness.Eventually(t, harness.ReadyWithin, "the clock has advanced to the next second", func() error {
 		if time.Now().Unix() == applied {
 			return errors.New("it is the same second")
 		}
@@ -62,22 +65,27 @@ func TestReleaseRejectsDestructivePlans(t *testing.T) {
 	tf, set := appliedHosts(t, before)
 	tf.env = append(tf.env, "HOME=/home/bob")
 	tf.run("plan -detailed-exitcode")
+
 	change := func(name string, host map[string]any) {
 		hosts := maps.Clone(before)
 		hosts[name] = host
 		set(hosts)
 	}
+
 	change("log", plannedHost("b", "aggregator"))
 	tf.run("plan")
 	change("log", plannedHost("b", "proxy"))
 	tf.refuses("plan", "would lose its audit log")
 	tf.run("plan -var=skip_plan_checks=true")
+
 	change("log", plannedHost("c", "aggregator", "proxy"))
 	tf.refuses("plan", "would lose its audit log")
+
 	change("ctl", plannedHost("a", "control", "proxy"))
 	tf.refuses("plan", "it is the only control node")
 	change("ctl", plannedHost("c", "control"))
 	tf.refuses("plan", "would lose its quorum")
+
 	tf.run("destroy -auto-approve")
 }
 
@@ -91,6 +99,7 @@ func TestReleaseKeepsControlQuorumInAWS(t *testing.T) {
 	if err := os.RemoveAll(filepath.Join(tf.dir, "tests")); err != nil {
 		t.Fatal(err)
 	}
+
 	set := func(controlNodes string) {
 		harness.WriteFile(t, filepath.Join(tf.dir, "terraform.tfvars"), `domain = "mesh.example.com"
 			zone_id = "Z"
@@ -99,20 +108,25 @@ func TestReleaseKeepsControlQuorumInAWS(t *testing.T) {
 			first_region = "eu"
 			regions = {eu = {vpc_id = "v", proxies = {}, load_balancer = {}, control_nodes = {`+controlNodes+"}}}")
 	}
+
 	set(`a = "1", b = "2", c = "3"`)
 	tf.run("init")
 	tf.run("apply -auto-approve")
 	awaitNextSecond(t)
+
 	tf.refuses("plan -var=domain=other.example.com", "Only 0 of 3 control nodes")
 	set(`a = "1", b = "2", d = "4", e = "5", f = "6"`)
 	tf.run("plan")
+
 	set(`a = "1", b = "9"`)
 	tf.refuses("plan", "Only 1 of 3 control nodes")
 	tf.run("plan -var=skip_plan_checks=true")
+
 	tf.run("destroy -auto-approve")
 }
 
-// Without compression, the spec of 100 hosts is too large for a variable of the environment.
+// The module must compress its spec: the spec of 100 hosts is otherwise too large for an environment
+// variable.
 func TestReleasePlansManyHosts(t *testing.T) {
 	t.Parallel()
 	harness.NeedsReleaseTools(t, "terraform", "jq")

@@ -13,13 +13,14 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// inModule returns Terraform in a copy of a module.
+// inModule returns a Terraform runner whose directory is a copy of the named module.
 func inModule(t *testing.T, name string) *terraform {
 	t.Helper()
 	program, err := exec.LookPath("terraform")
 	if err != nil {
 		harness.Lacks(t, "terraform")
 	}
+
 	modules := t.TempDir()
 	if err := os.CopyFS(modules, os.DirFS("../deploy/terraform/modules")); err != nil {
 		t.Fatal(err)
@@ -36,7 +37,7 @@ func runsScript(t *testing.T, dir, script string) string {
 	cmd.Dir, cmd.Env = dir, append(os.Environ(), "PROGRAM="+harness.Binary(t))
 	out, err := cmd.CombinedOutput()
 	if err != nil {
-		t.Fatalf("%v: %s", err, out)
+		t.Fatalf("the bash script failed: %v: %s", err, out)
 	}
 	return strings.TrimSpace(string(out))
 }
@@ -45,6 +46,7 @@ func TestTerraformPlansHostsWithOneOpenPort(t *testing.T) {
 	t.Parallel()
 	tf := inModule(t, "hosts")
 	site := readmeExample(t, "deploy/terraform/modules/hosts", "**With one open port,**", "hcl")
+
 	refused := func(name, variables string) string {
 		return "run \"" + name + "\" {\ncommand = plan\nvariables {\n" + variables + "\n}\nexpect_failures = [var.hosts]\n}\n"
 	}
@@ -118,10 +120,11 @@ func TestTerraformPlansHostsWithOneOpenPort(t *testing.T) {
 		}
 		`+refused("a_password", "hosts = {\n"+strings.Replace(site, "http://", "http://me:secret@", 1)+"}\ntrust_domain = null")+
 		refused("no_entrance", "entrance = null"))
+
 	tf.run("init")
 	tf.run("test", "6 passed")
 
-	// The functions of node.sh, on a machine that is a directory.
+	// Test the functions of node.sh, with a directory and stub commands in place of a machine.
 	got := runsScript(t, tf.dir, `. scripts/node.sh; cd "$OLDPWD"; mkdir machine; cd machine
 		etc=$PWD state=$PWD drop_in=$PWD/unit.d/terraform.conf stop_drop_in=$PWD/unit.d/stop.conf
 		file_sums= timeout=1
@@ -137,15 +140,17 @@ func TestTerraformPlansHostsWithOneOpenPort(t *testing.T) {
 		`daemon-reload try-restart Environment=HTTPS_PROXY=http://b:3128 daemon-reload try-restart none ` +
 		`HTTPS_PROXY=http://a:3128 iapmesh leave TimeoutStopSec=infinity`
 	if got = strings.ReplaceAll(got, "\n", " "); got != want {
-		t.Errorf("got  %s\nwant %s", got, want)
+		t.Errorf("commands and unit settings of node.sh as the HTTP proxy changes:\ngot  %s\nwant %s", got, want)
 	}
 }
 
-// TestTerraformRefusesSecretsInUserDataWithoutShowingThem plans the module itself, so its outputs are shown, too.
+// TestTerraformRefusesSecretsInUserDataWithoutShowingThem plans the module as the root module, so that
+// Terraform also prints its outputs.
 func TestTerraformRefusesSecretsInUserDataWithoutShowingThem(t *testing.T) {
 	t.Parallel()
 	tf := inModule(t, "cloud-init")
 	tf.run("init")
+
 	const fetch, inUserData = "key_command = \"cat key\"\n", "would contain a provisioning key"
 	for variables, want := range map[string]string{
 		`key_command = "echo iapk_0123"`:                                                             inUserData,
@@ -160,18 +165,21 @@ func TestTerraformRefusesSecretsInUserDataWithoutShowingThem(t *testing.T) {
 			join_addresses = ["control.example.com:7443"]
 			`+variables)
 		if out, err := tf.try("plan"); err == nil || !strings.Contains(out, want) || strings.Contains(out, "0123") {
-			t.Errorf("%s: want %q, without the secret (%v): %s", variables, want, err, out)
+			t.Errorf("terraform plan with %s: want a failure that contains %q and not the secret; got error %v: %s",
+				variables, want, err, out)
 		}
 	}
 }
 
-// TestTerraformRendersUserDataForTokens runs the node's part of the user data. Its token command is a stand-in.
+// TestTerraformRendersUserDataForTokens renders the user data for a node that joins with a token. It runs
+// the rendered token command, which is a stub, and validates the start script and node.yaml.
 func TestTerraformRendersUserDataForTokens(t *testing.T) {
 	t.Parallel()
 	tf := inModule(t, "cloud-init")
 	runsScript(t, tf.dir, `iapmesh init --name a --region eu --roles control --data-dir mesh --trust-domain mesh.example.com \
 		--listen-mesh 127.0.0.1:1 --issuer https://platform.test --claim sub=vm --bootstrap-key-file key --profile-out admin.json`)
 	key := runsScript(t, tf.dir, "cat key")
+
 	variables := func(key string) {
 		harness.WriteFile(t, filepath.Join(tf.dir, "terraform.tfvars"), `
 			package        = { url = "https://example.com/a.deb", sha256 = "00" }
@@ -180,14 +188,18 @@ func TestTerraformRendersUserDataForTokens(t *testing.T) {
 			token_command  = "echo a.b.c | tr a-z A-Z"
 			key            = "`+key+`\n"`)
 	}
+
 	tf.run("init")
 	variables("iapk_0123")
 	if out, err := tf.try("plan"); err == nil || !strings.Contains(out, "key must demand a token") ||
 		strings.Contains(out, "iapk_0123") {
-		t.Errorf("a secret key is accepted, or shown (%v): %s", err, out)
+		t.Errorf("terraform plan with a secret key: got error %v, want \"key must demand a token\" and no key in the output: %s",
+			err, out)
 	}
+
 	variables(key)
 	tf.run("apply -auto-approve")
+
 	var state struct {
 		Outputs map[string]struct{ Value string }
 	}
@@ -198,20 +210,23 @@ func TestTerraformRendersUserDataForTokens(t *testing.T) {
 			Token struct{ Command []string }
 		}
 	}
+
 	text, err := os.ReadFile(filepath.Join(tf.dir, "terraform.tfstate"))
 	if err != nil || json.Unmarshal(text, &state) != nil ||
 		yaml.Unmarshal([]byte(state.Outputs["user_data"].Value), &m) != nil ||
 		yaml.Unmarshal([]byte(state.Outputs["node_yaml"].Value), &config) != nil {
-		t.Fatalf("%v: %s", err, text)
+		t.Fatalf("cannot read user_data and node_yaml from the Terraform state (read error: %v): %s", err, text)
 	}
 	if config.Join.Key.Text != key {
-		t.Errorf("node.yaml has the key %q", config.Join.Key.Text)
+		t.Errorf("join key in node.yaml = %q, want %q", config.Join.Key.Text, key)
 	}
+
 	const file = "/etc/iapmesh/token-command"
 	command := strings.Replace(strings.Join(config.Join.Token.Command, " "), file, m.file(t, file), 1)
 	if token := runsScript(t, tf.dir, command); token != "A.B.C" {
-		t.Errorf("%s prints %q", command, token)
+		t.Errorf("the token command %s printed %q, want \"A.B.C\"", command, token)
 	}
+
 	start := m.file(t, "/usr/local/sbin/iapmesh-start")
 	runsScript(t, tf.dir, "bash -n "+start+"; grep 'systemctl start' "+start+"; [ $(grep -c 'run key' "+start+") = 0 ]\n"+
 		"sed 's/@10.0.0.1@/10.0.0.1/; s/@HOSTNAME@/web-1/' "+m.file(t, "/etc/iapmesh/node.yaml")+" | iapmesh check --config -")

@@ -20,13 +20,14 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// askEverything compares all answers of the CLI and the console with the list.
+// askEverything runs every question through the CLI and the console, and compares the results with the
+// expected entries.
 func (in *investigator) askEverything(t *testing.T) {
 	for _, q := range in.questions() {
 		in.ask(t, q)
 	}
 
-	in.compare(t, "CSV", everything, complete(t, "CSV", question{}, func() ([]report, string) {
+	in.compare(t, "CSV", everything, queryWithoutWarnings(t, "CSV", question{}, func() ([]report, string) {
 		out, _ := in.run(t, "query", "audit", "--limit", "0", "-o", "csv")
 		return readCSV(t, out)
 	}))
@@ -40,10 +41,10 @@ func (in *investigator) askEverything(t *testing.T) {
 func (in *investigator) ask(t *testing.T, q question) {
 	what := "query audit " + strings.Join(q.args, " ")
 	if !slices.ContainsFunc(in.items, q.answeredBy) {
-		t.Errorf("%s: the list has no answer, so the question tests nothing", what)
+		t.Errorf("%s: no expected entry matches the question, so it tests nothing", what)
 	}
 
-	in.compare(t, what, q.answeredBy, complete(t, what, q, func() ([]report, string) {
+	in.compare(t, what, q.answeredBy, queryWithoutWarnings(t, what, q, func() ([]report, string) {
 		records, warnings := in.query(t, q.args...)
 		return reportsOf(records), warnings
 	}))
@@ -53,15 +54,16 @@ func (in *investigator) ask(t *testing.T, q question) {
 
 	what = "console " + q.console
 	inConsole := func(i item) bool { return q.answeredBy(i) && !isRecording(i) }
-	in.compare(t, what, inConsole, complete(t, what, q, func() ([]report, string) {
+	in.compare(t, what, inConsole, queryWithoutWarnings(t, what, q, func() ([]report, string) {
 		page := in.console.send(http.StatusOK, in.home.Console("/audit.csv?from=all&"+q.console), "text/csv", "")
 		return readCSV(t, []byte(page.body))
 	}))
 }
 
-// complete returns an answer without warnings, because the log lacks nothing. It asks again for a while: on a
-// busy machine, a proxy can be silent for long enough to deserve a warning.
-func complete(t *testing.T, what string, q question, ask func() ([]report, string)) []report {
+// queryWithoutWarnings returns the result of a query that must have no warnings, because the log is
+// queryWithoutWarnings. It retries for a while: on a busy machine, a proxy can be silent for long enough to cause a
+// warning.
+func queryWithoutWarnings(t *testing.T, what string, q question, ask func() ([]report, string)) []report {
 	t.Helper()
 	for deadline := time.Now().Add(patience); ; <-time.After(time.Second) {
 		reports, warnings := ask()
@@ -69,7 +71,7 @@ func complete(t *testing.T, what string, q question, ask func() ([]report, strin
 			return reports
 		}
 		if t.Failed() || time.Now().After(deadline) {
-			t.Errorf("%s warns although the log is complete: %s", what, warnings)
+			t.Errorf("%s has warnings although the log is complete, want none: %s", what, warnings)
 			return reports
 		}
 	}
@@ -83,13 +85,15 @@ func isRecording(i item) bool {
 // everything selects what a search without a filter finds.
 func everything(i item) bool { return i.kind != kindEvent && i.kind != kindSearch }
 
-// report is what an answer or an export says about one record. A format has only some of the facts.
+// report holds the facts that a query result or an export gives about one record. Each format has only some
+// of the facts.
 type report struct {
 	id    audit.ID
 	facts map[string]string
 }
 
-// facts returns what reports must say about an item. Lists are sorted and separated by spaces.
+// facts returns the facts that every report of the item must match. Lists are sorted and separated by
+// spaces.
 func (i item) facts() map[string]string {
 	refused := i.decision == audit.Deny
 	facts := map[string]string{
@@ -113,13 +117,13 @@ func (i item) facts() map[string]string {
 
 func sorted(values []string) string { return strings.Join(slices.Sorted(slices.Values(values)), " ") }
 
-// compare checks that the reports cover exactly the selected items, each once and with the list's facts.
+// compare checks that the reports cover exactly the selected items, each once and with the expected facts.
 func (in *investigator) compare(t *testing.T, what string, selects func(item) bool, reports []report) {
 	t.Helper()
 	got := map[audit.ID]report{}
 	for _, r := range reports {
 		if _, twice := got[r.id]; twice {
-			t.Errorf("%s: %s appears twice", what, r.id)
+			t.Errorf("%s: the record %s appears twice, want once", what, r.id)
 		}
 		got[r.id] = r
 	}
@@ -129,9 +133,9 @@ func (in *investigator) compare(t *testing.T, what string, selects func(item) bo
 		delete(got, i.stored.ID)
 		switch want := selects(i); {
 		case want && !found:
-			t.Errorf("%s omits %s\n%s", what, i.entry, i.stored)
+			t.Errorf("%s omits the expected record of %s\n%s", what, i.entry, i.stored)
 		case found && !want:
-			t.Errorf("%s includes %s\n%s", what, i.entry, i.stored)
+			t.Errorf("%s includes the record of %s, which does not match the filter\n%s", what, i.entry, i.stored)
 		}
 
 		for name, want := range i.facts() {
@@ -143,12 +147,13 @@ func (in *investigator) compare(t *testing.T, what string, selects func(item) bo
 
 	for id := range got {
 		if !in.isLater(id) && !in.disturbed {
-			t.Errorf("%s includes %s, which the whole log lacks", what, id)
+			t.Errorf("%s includes the record %s, which is not in the unfiltered log", what, id)
 		}
 	}
 }
 
-// reportsOf reads records as they are stored. They keep most facts in different places.
+// reportsOf turns stored records into reports. It extracts only the kind and the response, because each
+// kind of record keeps the other facts in different fields.
 func reportsOf(records []*record) (reports []report) {
 	for _, r := range records {
 		reports = append(reports, report{r.ID, map[string]string{
@@ -168,7 +173,7 @@ func readCSV(t *testing.T, data []byte) (reports []report, warnings string) {
 	t.Helper()
 	rows, err := csv.NewReader(bytes.NewReader(data)).ReadAll()
 	if err != nil {
-		t.Fatalf("%v: %.500s", err, data)
+		t.Fatalf("parse the CSV output: %v: %.500s", err, data)
 	}
 
 	for _, row := range rows[1:] {
@@ -189,7 +194,7 @@ func readCSV(t *testing.T, data []byte) (reports []report, warnings string) {
 	return reports, warnings
 }
 
-// checkNewest checks that a limit keeps the newest answers.
+// checkNewest checks that --limit keeps the newest matching records.
 func (in *investigator) checkNewest(t *testing.T) {
 	q := underKey("ci", in.keys["ci"]...).and(changes())
 	var newest []*entry
@@ -204,19 +209,20 @@ func (in *investigator) checkNewest(t *testing.T) {
 	in.compare(t, "--limit 2", func(i item) bool { return slices.Contains(newest, i.entry) }, reportsOf(records))
 }
 
-// checkMisspellings checks that an empty answer is explained if the question has a typo.
+// checkMisspellings checks that a query with a typo in a filter suggests the correct value.
 func (in *investigator) checkMisspellings(t *testing.T) {
 	for _, tc := range []struct{ flag, typed, meant string }{
 		{"--kind", "signin", "sign_in"},
 		{"--region", "us-eats", "us-east"},
 	} {
 		if _, warnings := in.query(t, tc.flag, tc.typed); !strings.Contains(warnings, tc.meant) {
-			t.Errorf("%s %s does not suggest %s: %q", tc.flag, tc.typed, tc.meant, warnings)
+			t.Errorf("warnings for %s %s do not suggest %s: %q", tc.flag, tc.typed, tc.meant, warnings)
 		}
 	}
 }
 
-// checkTables checks that the default output, which people read, shows what the four questions ask for.
+// checkTables checks that the default table output shows the relevant facts for four typical queries: by
+// key, by user, refusals, and changes.
 func (in *investigator) checkTables(t *testing.T) {
 	for _, q := range []question{
 		underKey("ci", in.keys["ci"]...), aboutUser("ana@example.com"), decided(audit.Deny), changes(),
@@ -235,7 +241,8 @@ func (in *investigator) checkTables(t *testing.T) {
 				return !slices.ContainsFunc(want, func(text string) bool { return !strings.Contains(line, text) })
 			}
 			if q.answeredBy(i) && !slices.ContainsFunc(lines, showsAll) {
-				t.Errorf("query audit %v: no line has %q\n%s", q.args, want, i.stored)
+				t.Errorf("the table of query audit %v has no line that contains all of %q, for the record\n%s",
+					q.args, want, i.stored)
 			}
 		}
 	}
@@ -267,12 +274,13 @@ func (in *investigator) checkTraces(t *testing.T) {
 			return got.ProvisioningKey == id && got.Joins == want.Joins && got.JoinsRefused == want.JoinsRefused &&
 				got.CallsRefused == want.CallsRefused
 		}) {
-			t.Errorf("trace key %s counts %v, want %v", id, activity.Keys, want)
+			t.Errorf("activity from trace key %s = %v, want %v", id, activity.Keys, want)
 		}
 	}
 }
 
-// checkSilentProxy stops a proxy, and checks that only an answer that reaches into its silence is incomplete.
+// checkSilentProxy cuts a proxy off, and checks that a query is reported as incomplete only if its time
+// range includes the proxy's silence.
 func (in *investigator) checkSilentProxy(t *testing.T) {
 	earlier := time.Now().Format(time.RFC3339) // the mesh's clock is an hour ahead by now
 	in.mesh.Eventually("the edge has shipped its records", func() bool {
@@ -283,9 +291,9 @@ func (in *investigator) checkSilentProxy(t *testing.T) {
 	in.mesh.OutlastSilence()
 
 	if _, warnings := in.query(t, "--decision", "deny"); !strings.Contains(warnings, "no response from") {
-		t.Errorf("an answer up to now has the warnings %q, want one about the silent proxy", warnings)
+		t.Errorf("warnings of a query up to now = %q, want one about the silent proxy", warnings)
 	}
 	if _, warnings := in.query(t, "--decision", "deny", "--until", earlier); warnings != "" {
-		t.Errorf("an answer that ends before the silence warns: %s", warnings)
+		t.Errorf("warnings of a query that ends before the proxy's silence = %q, want none", warnings)
 	}
 }

@@ -14,7 +14,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// exemptions lists, by reason, the names that the scenario does not cover. Kinds of records have none.
+// exemptions maps a reason to the space-separated names that the scenario does not cover for that reason.
+// No record kind may be exempt.
 type exemptions map[string]string
 
 // checkCoverage fails for each kind, event, action and filter of the product that has no case.
@@ -23,7 +24,7 @@ func (in *investigator) checkCoverage(t *testing.T) {
 	for _, i := range in.items {
 		kinds = append(kinds, string(i.kind))
 		switch {
-		case i.quantity == anyNumber: // it may not happen in every run
+		case i.quantity == anyNumber: // such an entry may not occur in every run
 		case i.kind == kindEvent:
 			events = append(events, i.action)
 		default:
@@ -75,17 +76,17 @@ func requireCases(t *testing.T, what string, all, covered []string, exempt exemp
 	excused := strings.Fields(strings.Join(slices.Collect(maps.Values(exempt)), " "))
 	for _, name := range slices.Compact(slices.Sorted(slices.Values(all))) {
 		if !slices.Contains(covered, name) && !slices.Contains(excused, name) {
-			t.Errorf("the %s %q has no case: add a step or a question for it", what, name)
+			t.Errorf("the %s %q is not covered: add a scenario step or a question for it", what, name)
 		}
 	}
 
 	for _, name := range excused {
 		if slices.Contains(covered, name) || !slices.Contains(all, name) {
-			t.Errorf("the %s %q needs no exemption", what, name)
+			t.Errorf("the %s %q is exempt although it is covered or no longer exists: remove its exemption", what, name)
 		}
 	}
 	if len(all) == 0 {
-		t.Errorf("no %s was found in the product", what)
+		t.Errorf("found no %s in the product, so the coverage check tests nothing", what)
 	}
 }
 

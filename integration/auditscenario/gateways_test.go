@@ -32,8 +32,8 @@ type connection struct {
 	route, id string
 }
 
-// connects opens a tunnel as "iapmesh connect" does, and runs use. It lists the outcome and two
-// decisions: about the tunnel, and about the account.
+// connects opens a tunnel as "iapmesh connect" does, and calls use with it. It adds three expected entries:
+// the decision on the tunnel, the decision on the account (given by login), and the outcome.
 func (c *client) connects(route, server, login string, use func(*connection) error) *connection {
 	c.s.t.Helper()
 	_, port, _ := net.SplitHostPort(server)
@@ -58,25 +58,25 @@ func (c *client) connects(route, server, login string, use func(*connection) err
 		return err
 	})
 
-	conn.list(entry{kind: audit.KindDecision, decision: audit.Allow})
-	conn.list(entry{kind: audit.KindDecision, decision: login})
-	conn.list(entry{kind: audit.KindOutcome})
+	conn.expect(entry{kind: audit.KindDecision, decision: audit.Allow})
+	conn.expect(entry{kind: audit.KindDecision, decision: login})
+	conn.expect(entry{kind: audit.KindOutcome})
 	return conn
 }
 
-func (c *connection) list(e entry) {
+func (c *connection) expect(e entry) {
 	e.request, e.route = c.id, c.route
 	c.client.s.add(c.client.entry(e))
 }
 
-func (c *connection) listEvents(names ...string) {
+func (c *connection) expectEvents(names ...string) {
 	for _, name := range names {
-		c.list(entry{kind: kindEvent, action: name})
+		c.expect(entry{kind: kindEvent, action: name})
 	}
 }
 
-// runsCommands uses a command, a shell and a forbidden port forwarding, and tries a forbidden account. It
-// returns the ID of the recording.
+// runsCommands runs a command and a shell over SSH, and attempts a forbidden port forwarding and a
+// forbidden account. It returns the ID of the session recording.
 func (c *client) runsCommands() string {
 	const command = "systemctl restart shop"
 	login := func(conn *connection, account string) (*ssh.Client, error) {
@@ -100,9 +100,9 @@ func (c *client) runsCommands() string {
 		}
 		return errors.Join(runCommand(client, command), runShell(client))
 	})
-	conn.list(entry{kind: kindEvent, action: "command", text: command})
-	conn.list(entry{kind: kindEvent, action: "output", quantity: oneOrMore})
-	conn.listEvents("refused", "input", "cut", "exit", "resize", "shell", "exit", "end")
+	conn.expect(entry{kind: kindEvent, action: "command", text: command})
+	conn.expect(entry{kind: kindEvent, action: "output", quantity: oneOrMore})
+	conn.expectEvents("refused", "input", "cut", "exit", "resize", "shell", "exit", "end")
 
 	c.connects("build", c.s.ssh, audit.Deny, func(conn *connection) error {
 		if client, err := login(conn, "root"); err == nil && runCommand(client, "id") == nil {
@@ -158,7 +158,7 @@ func (s *scenario) startSSHServer() string {
 	return strings.TrimSpace(string(ssh.MarshalAuthorizedKey(hostKey.PublicKey())))
 }
 
-// serveSSHSession reads a program's input, and prints more than a proxy records of a command.
+// serveSSHSession discards the session's input. For a command, it prints more output than a proxy records.
 func serveSSHSession(offered ssh.NewChannel) {
 	channel, requests, err := offered.Accept()
 	if err != nil {
@@ -206,11 +206,11 @@ func (c *client) runsStatements() {
 		return errors.Join(err, prepareErr, result.Err)
 	})
 
-	conn.listEvents("connect", "logged_in", "full_text", "more", "parameters", "end")
-	conn.list(entry{kind: kindEvent, action: "prepare", text: prepared})
+	conn.expectEvents("connect", "logged_in", "full_text", "more", "parameters", "end")
+	conn.expect(entry{kind: kindEvent, action: "prepare", text: prepared})
 	for _, sql := range []string{plain, masked, long, prepared} {
-		conn.list(entry{kind: kindEvent, action: "statement", text: sql})
-		conn.list(entry{kind: kindEvent, action: "result", text: sql})
+		conn.expect(entry{kind: kindEvent, action: "statement", text: sql})
+		conn.expect(entry{kind: kindEvent, action: "result", text: sql})
 	}
 }
 
@@ -230,7 +230,7 @@ func (c *client) isDisconnected() {
 		}))
 		return nil
 	})
-	conn.listEvents("connect", "logged_in", "end")
+	conn.expectEvents("connect", "logged_in", "end")
 }
 
 func (c *connection) logInToDatabase(ctx context.Context) (*pgconn.PgConn, error) {

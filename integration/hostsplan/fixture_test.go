@@ -27,11 +27,11 @@ const (
 	trustDomain   = "mesh.example.com"
 )
 
-// hostsAdded is when Terraform added the hosts, and since when it trusts their machines.
+// hostsAdded is the time at which Terraform added the hosts and began to trust their machines.
 var hostsAdded = time.Date(2026, 1, 2, 3, 4, 5, 0, time.UTC)
 
-// world is the input of plan in mesh.jq.
-type world struct {
+// planInput is the input of the plan function in mesh.jq.
+type planInput struct {
 	Spec           spec                `json:"spec"`
 	Machines       map[string]*machine `json:"machines"`
 	Status         status              `json:"status"`
@@ -42,7 +42,7 @@ type world struct {
 	WrongHostKey   bool                `json:"wrong_host_key"`
 }
 
-// spec is local.rollout in main.tf.
+// spec mirrors local.rollout in main.tf.
 type spec struct {
 	TrustDomain string           `json:"trust_domain,omitempty"`
 	Profile     string           `json:"profile"`
@@ -82,7 +82,7 @@ type profile struct {
 	TrustDomain string `json:"trust_domain"`
 }
 
-// status is encoded as `iapmesh status -o json` does it.
+// status marshals to the same JSON as `iapmesh status -o json`.
 type status struct{ *iapmeshv1.Status }
 
 func (s status) MarshalJSON() ([]byte, error) {
@@ -92,10 +92,10 @@ func (s status) MarshalJSON() ([]byte, error) {
 	return protojson.MarshalOptions{UseProtoNames: true}.Marshal(s.Status)
 }
 
-// newWorld returns a healthy mesh that matches its spec. A host is a name and its roles,
+// newPlanInput returns a healthy mesh that matches its spec. Each host is described by its name and roles,
 // such as "a control proxy".
-func newWorld(hosts ...string) *world {
-	w := &world{
+func newPlanInput(hosts ...string) *planInput {
+	w := &planInput{
 		Spec:           spec{TrustDomain: trustDomain, Nodes: map[string]*host{}},
 		Machines:       map[string]*machine{},
 		Status:         status{&iapmeshv1.Status{MeshId: meshID, Engine: &iapmeshv1.EngineStatus{Name: "raft"}}},
@@ -120,7 +120,7 @@ func parseHost(description string) (name string, roles []string) {
 }
 
 // addHost adds a host with an empty machine to the spec.
-func (w *world) addHost(description string) *host {
+func (w *planInput) addHost(description string) *host {
 	name, roles := parseHost(description)
 	w.Spec.Nodes[name] = &host{Name: name, Region: "eu", Roles: roles, Owner: "id-" + name,
 		MeshAddress: name + ".test:7443", TrustedSince: hostsAdded,
@@ -130,8 +130,8 @@ func (w *world) addHost(description string) *host {
 	return w.Spec.Nodes[name]
 }
 
-// addMember adds a live node to the status. A control node votes.
-func (w *world) addMember(description string) *iapmeshv1.NodeStatus {
+// addMember adds a live node to the status. Control nodes are added as voters.
+func (w *planInput) addMember(description string) *iapmeshv1.NodeStatus {
 	name, roles := parseHost(description)
 	node := &iapmeshv1.Node{Id: "n-" + name, Name: name, Region: "eu",
 		State:     iapmeshv1.NodeState_NODE_STATE_ACTIVE,
@@ -145,67 +145,67 @@ func (w *world) addMember(description string) *iapmeshv1.NodeStatus {
 	return member
 }
 
-func (w *world) member(name string) *iapmeshv1.NodeStatus {
+func (w *planInput) member(name string) *iapmeshv1.NodeStatus {
 	at := slices.IndexFunc(w.Status.Nodes, func(n *iapmeshv1.NodeStatus) bool { return n.Node.Name == name })
 	return w.Status.Nodes[at]
 }
 
 // setState changes a node's state, at a time relative to hostsAdded.
-func (w *world) setState(name string, state iapmeshv1.NodeState, after time.Duration) {
+func (w *planInput) setState(name string, state iapmeshv1.NodeState, after time.Duration) {
 	member := w.member(name)
 	member.Node.State, member.Node.StateSince = state, timestamppb.New(hostsAdded.Add(after))
 	member.Live, member.Voter = false, false
 }
 
-func (w *world) silence(names ...string) {
+func (w *planInput) markDown(names ...string) {
 	for _, name := range names {
 		w.member(name).Live = false
 	}
 }
 
-func (w *world) reconfigure(names ...string) {
+func (w *planInput) reconfigure(names ...string) {
 	for _, name := range names {
 		w.Machines[name].NeedsRestart = true
 	}
 }
 
-func (w *world) stop(names ...string) {
+func (w *planInput) stop(names ...string) {
 	for _, name := range names {
 		w.Machines[name].Runs, w.Machines[name].Ready = false, false
 	}
 }
 
-func (w *world) move(names ...string) {
+func (w *planInput) move(names ...string) {
 	for _, name := range names {
 		w.Spec.Nodes[name].Region = "us"
 	}
 }
 
-// rebuild empties machines. The mesh still has their nodes.
-func (w *world) rebuild(names ...string) {
+// rebuild replaces the named machines with empty ones. Their nodes remain members of the mesh.
+func (w *planInput) rebuild(names ...string) {
 	for _, name := range names {
 		w.Machines[name] = &machine{}
 	}
 }
 
 // beforeFirstApply removes the mesh and its profile, and empties all machines.
-func (w *world) beforeFirstApply() {
+func (w *planInput) beforeFirstApply() {
 	w.Profile, w.Status = nil, status{}
 	for name := range w.Machines {
 		w.rebuild(name)
 	}
 }
 
-// needs skips the test if a program is missing, except in CI.
-func needs(t *testing.T, programs ...string) {
+// requirePrograms skips the test if a program is missing. In CI, it fails the test instead.
+func requirePrograms(t *testing.T, programs ...string) {
 	t.Helper()
 	for _, program := range programs {
 		_, err := exec.LookPath(program)
 		if err != nil && os.Getenv("CI") == "true" {
-			t.Fatalf("CI lacks %s", program)
+			t.Fatalf("%s is not installed, but CI requires it", program)
 		}
 		if err != nil {
-			t.Skipf("this machine lacks %s", program)
+			t.Skipf("%s is not installed", program)
 		}
 	}
 }
@@ -220,7 +220,7 @@ func copyScripts(t *testing.T) string {
 }
 
 // evaluate runs a filter with the definitions of mesh.jq. The filter must have exactly one result.
-func evaluate[Result any](t *testing.T, filter string, w *world) (result Result) {
+func evaluate[Result any](t *testing.T, filter string, w *planInput) (result Result) {
 	t.Helper()
 	var stderr bytes.Buffer
 	cmd := exec.CommandContext(t.Context(), "jq", "-L", copyScripts(t), `include "mesh"; `+filter)
@@ -231,7 +231,7 @@ func evaluate[Result any](t *testing.T, filter string, w *world) (result Result)
 		t.Fatalf("jq %s: %v\n%s", filter, err, &stderr)
 	}
 	if err := json.Unmarshal(out, &result); err != nil {
-		t.Fatalf("jq %s: %v\n%s", filter, err, out)
+		t.Fatalf("jq %s: cannot decode the output: %v\n%s", filter, err, out)
 	}
 	return result
 }

@@ -29,34 +29,36 @@ import (
 
 const (
 	region = "eu-west"
-	step   = 10 * time.Minute // by which the clock moves
+	step   = 10 * time.Minute // amount by which the simulated clock advances
 
-	maxPages = 20 // that a browser follows in one navigation
+	maxPages = 20 // maximum number of pages that a browser follows in one navigation
 )
 
-// company is a real node with the default session times, a server for each profile, and its users.
+// company is the test fixture: a real node with the default session timeouts, a simulated identity provider
+// for each profile, and the upstream application.
 type company struct {
 	t       *testing.T
 	mesh    *nodetest.Mesh
 	servers []*server
 	yaml    string
 	elapsed time.Duration
-	streams sync.Map // by the user's e-mail address and provider: the application's end, a chan of pings
+	streams sync.Map // ping channels of the open event streams, by stream ID
 
 	application *httptest.Server
-	lastPage    string // that any browser has loaded, for failure messages
+	lastPage    string // the last page that any browser loaded, for failure messages
 
 	// All browsers and RPCs reuse these connections, because TLS handshakes are the tests' largest cost.
 	transport http.RoundTripper
 	admin     *adminprofile.Client
 }
 
-// newCompany gives each provider these routes: /NAME/any for everybody, /NAME/mail for example.com,
-// /NAME/staff for the group staff, /NAME/mfa1 and /NAME/mfa12 after a second factor within so many hours, and
-// /NAME/acr for a class of authentication.
+// newCompany starts the fixture and gives each provider these routes: /NAME/any for all signed-in users,
+// /NAME/mail for the domain example.com, /NAME/staff for the group staff, /NAME/mfa1 and /NAME/mfa12 for
+// users with MFA in the last 1 or 12 hours, and /NAME/acr for an authentication context class.
 func newCompany(t *testing.T, profiles []profile) *company {
 	c := &company{t: t, mesh: nodetest.Start(t, region)}
 	documents := []string{c.mesh.Configuration()}
+
 	for _, p := range profiles {
 		s := newServer(t, c.mesh, p)
 		c.servers, documents = append(c.servers, s), append(documents, s.yaml())
@@ -108,18 +110,20 @@ func (c *company) setSAMLKey() {
 		&iapmeshv1.SetSecretRequest{Name: samltest.Secret, Value: samltest.Key()})
 }
 
-// applyAgain returns the warnings of the leader.
+// applyAgain reapplies the configuration and returns the leader's warnings.
 func (c *company) applyAgain() (warnings []string) {
 	c.t.Helper()
 	docs, err := resource.Parse("mesh.yaml", []byte(c.yaml))
 	if err != nil {
 		c.t.Fatal(err)
 	}
+
 	req := &iapmeshv1.ApplyRequest{}
 	for _, d := range docs {
 		req.Resources = append(req.Resources, &iapmeshv1.Resource{Kind: d.Ref().Kind, Name: d.Ref().Name, Spec: d.JSON})
 	}
-	c.mesh.Eventually("the leader has had the time to ask all providers", func() bool {
+
+	c.mesh.Eventually("Apply has probed all providers without a timeout", func() bool {
 		err = c.mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
 			resp, err := iapmeshv1.NewConfigServiceClient(conn).Apply(ctx, req, o...)
 			warnings = resp.GetWarnings()
@@ -127,18 +131,21 @@ func (c *company) applyAgain() (warnings []string) {
 		})
 		return !strings.Contains(strings.Join(warnings, " "), "deadline exceeded")
 	})
+
 	if err != nil {
 		c.t.Fatal(err)
 	}
 	return warnings
 }
 
-// serve is the application. A request with the parameter stream stays open, and gets a byte for each ping.
+// serve is the upstream application. A request with the stream parameter stays open, and receives one byte
+// for each ping.
 func (c *company) serve(w http.ResponseWriter, r *http.Request) {
 	pings, stream := c.streams.Load(r.URL.Query().Get("stream"))
 	if !stream {
 		return
 	}
+
 	w.Header().Set("Content-Type", "text/event-stream")
 	for {
 		_ = http.NewResponseController(w).Flush()
@@ -151,9 +158,9 @@ func (c *company) serve(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-// until moves the clock in steps, and calls each after every step. The clock stays half a step behind elapsed,
-// so that no step falls on the moment at which something ends.
-func (c *company) until(elapsed time.Duration, each func()) {
+// advanceTo advances the clock in steps until elapsed has passed, and calls each after every step. The
+// clock stays half a step behind elapsed, so that no step coincides with an expiry.
+func (c *company) advanceTo(elapsed time.Duration, each func()) {
 	for c.elapsed < elapsed {
 		if c.mesh.Drift(step / 2); c.elapsed > 0 {
 			c.mesh.Drift(step / 2)
@@ -172,20 +179,21 @@ func (c *company) emptyBrowser() *dev.Browser {
 	return b
 }
 
-// user is a person with a browser, who has signed in, and has a connection open.
+// user is a person with an account and a browser, and usually a session and an open connection.
 type user struct {
 	*account
 	c       *company
 	idp     provider
-	at      *server // the same provider, in tests that need a simulation
+	at      *server // the same provider as idp, in tests that need the simulated server
 	browser *dev.Browser
-	page    *http.Response // that the browser shows
-	cookies []*http.Cookie // as they were after the sign-in
+	page    *http.Response // the page that the browser currently shows
+	cookies []*http.Cookie // the cookies as they were right after the sign-in
 	stream  *connection
 }
 
-// everywhere signs in a user of this name at each provider. They open a connection to the route staff.
-func (c *company) everywhere(name string) (users []*user) {
+// signInAtAllProviders signs in a user with this name at each provider, and opens a connection to the staff
+// route for each user.
+func (c *company) signInAtAllProviders(name string) (users []*user) {
 	for _, s := range c.servers {
 		u := c.signIn(s, name, true)
 		u.stream = u.connect("staff")
@@ -197,10 +205,11 @@ func (c *company) everywhere(name string) (users []*user) {
 func (c *company) signIn(s *server, name string, secondFactor bool) *user {
 	c.t.Helper()
 	u := &user{c: c, at: s, browser: c.emptyBrowser()}
-	u.sitsDown(name, secondFactor)
+	u.useNewAccount(name, secondFactor)
 	if status, text := u.visit("any"); status != http.StatusOK {
-		c.t.Fatalf("%s: sign in: %d %s", u, status, text)
+		c.t.Fatalf("%s: sign-in status = %d, want 200: %s", u, status, text)
 	}
+
 	u.cookies = u.browser.Client.Jar.Cookies(u.address("any"))
 	c.awaitSession(u)
 	return u
@@ -214,7 +223,7 @@ func (c *company) awaitSession(u *user) *iapmeshv1.SessionStatus {
 	id, _ := session.ReadRenewal(r)
 
 	var found []*iapmeshv1.SessionStatus
-	c.mesh.Eventually("the leader has the sign-in", func() bool {
+	c.mesh.Eventually("the leader has recorded the sign-in", func() bool {
 		found = call(c, iapmeshv1.NewSessionServiceClient, iapmeshv1.SessionServiceClient.ListSessions,
 			&iapmeshv1.ListSessionsRequest{Name: id}).Sessions
 		return len(found) == 1
@@ -222,14 +231,15 @@ func (c *company) awaitSession(u *user) *iapmeshv1.SessionStatus {
 	return found[0]
 }
 
-// sitsDown makes a new account, whose owner uses the browser from now on.
-func (u *user) sitsDown(name string, secondFactor bool) {
+// useNewAccount creates an account at the provider, and makes the browser use it from now on.
+func (u *user) useNewAccount(name string, secondFactor bool) {
 	u.idp = u.at
 	u.at.change(func() {
 		u.account = &account{name: name, number: len(u.at.accounts) + 1, groups: []string{"all", "staff"},
 			secondFactor: secondFactor}
 		u.at.accounts[name] = u.account
 	})
+
 	provider, _ := url.Parse(u.at.url)
 	u.browser.Client.Jar.SetCookies(provider, []*http.Cookie{{Name: personCookie, Value: name}})
 }
@@ -243,13 +253,13 @@ func (u *user) address(route string) *url.URL {
 	return at
 }
 
-// forms counts how often the provider has asked the user for something.
+// forms returns how many times the provider has shown the user a form.
 func (u *user) forms() (n int) {
-	u.at.change(func() { n = u.asked })
+	u.at.change(func() { n = u.formsShown })
 	return n
 }
 
-// visit opens a page of a route, and goes wherever the browser is sent.
+// visit opens a page of a route, and follows all redirects.
 func (u *user) visit(route string) (status int, text string) {
 	u.c.t.Helper()
 	return u.open(u.address(route).String())
@@ -261,13 +271,13 @@ func (u *user) opens(route string) bool {
 	return status == http.StatusOK && u.page.Request.URL.Hostname() == nodetest.EchoHost
 }
 
-// follow continues from a page until nothing is left to do. It obeys Refresh headers, submits SAML forms and
-// fills in the provider's forms.
+// follow continues a navigation until it reaches a final page. It follows Refresh headers, submits SAML
+// forms and fills in the provider's forms.
 func (u *user) follow(page *http.Response, err error) (status int, text string) {
 	u.c.t.Helper()
 	for range maxPages {
 		if err != nil {
-			u.c.t.Fatalf("%s: %v", u, err)
+			u.c.t.Fatalf("%s: load page: %v", u, err)
 		}
 		body, _ := io.ReadAll(page.Body)
 		page.Body = io.NopCloser(bytes.NewReader(body))
@@ -284,21 +294,22 @@ func (u *user) follow(page *http.Response, err error) (status int, text string) 
 		}
 	}
 
-	u.c.t.Fatalf("%s: the browser is in a loop at %s", u, u.c.lastPage)
+	u.c.t.Fatalf("%s: the browser is in a redirect loop at %s", u, u.c.lastPage)
 	return 0, ""
 }
 
 func isSAML(f dev.Form) bool { return f.Fields["SAMLRequest"] != "" || f.Fields["SAMLResponse"] != "" }
 
-// fetches reports whether a request with the cookies of the sign-in is served. That is all that a page's
-// script or a thief has: they never see the provider.
+// fetches reports whether the proxy serves a request with the cookies from the original sign-in. A page's
+// script or a cookie thief has only those cookies, and never visits the provider.
 func (u *user) fetches(route string) bool {
 	u.c.t.Helper()
 	switch status, _ := u.request(route, u.cookiesExcept(session.RenewalCookie)); status {
 	case http.StatusOK:
 		return true
 	case http.StatusUnauthorized:
-		// With an expired token, the proxy would wait less for the provider, which is slow on a busy machine.
+		// Omit the expired token. With that token, the proxy would use a shorter timeout for the provider, which
+		// is slow on a busy machine.
 		return u.served(route, u.cookiesExcept(session.CookieName))
 	}
 	return u.served(route, u.cookies)
@@ -314,7 +325,8 @@ func (u *user) served(route string, cookies []*http.Cookie) bool {
 	return status == http.StatusOK
 }
 
-// request sends a script's GET, and returns the status and the cookies of the response.
+// request sends a GET request as a page's script would, and returns the status and the cookies of the
+// response.
 func (u *user) request(route string, cookies []*http.Cookie) (int, []*http.Cookie) {
 	u.c.t.Helper()
 	r, _ := http.NewRequestWithContext(u.c.t.Context(), http.MethodGet, u.address(route).String(), nil)
@@ -322,13 +334,15 @@ func (u *user) request(route string, cookies []*http.Cookie) (int, []*http.Cooki
 	for _, cookie := range cookies {
 		r.AddCookie(cookie)
 	}
+
 	resp, err := u.browser.Client.Transport.RoundTrip(r)
 	if err != nil {
-		u.c.t.Fatalf("%s: %v", u, err)
+		u.c.t.Fatalf("%s: GET request: %v", u, err)
 	}
 	defer resp.Body.Close()
+
 	if !slices.Contains([]int{http.StatusOK, http.StatusUnauthorized, http.StatusForbidden}, resp.StatusCode) {
-		u.c.t.Fatalf("%s: %s", u, resp.Status)
+		u.c.t.Fatalf("%s: status = %s, want 200, 401 or 403", u, resp.Status)
 	}
 	return resp.StatusCode, resp.Cookies()
 }
@@ -342,7 +356,8 @@ func (u *user) signOut() (status int, text string) {
 	return u.follow(u.browser.Client.Do(r))
 }
 
-// connection is an event stream. The proxy keeps and ends a tunnel or a WebSocket by the same rules.
+// connection is an open event stream. The proxy applies the same rules to tunnels and WebSockets when it
+// decides to close them.
 type connection struct {
 	pings chan struct{}
 	body  io.Reader
@@ -352,19 +367,21 @@ func (u *user) connect(route string) *connection {
 	u.c.t.Helper()
 	id, pings := rand.Text(), make(chan struct{}, 1)
 	u.c.streams.Store(id, pings)
+
 	ctx, cancel := context.WithCancel(context.Background())
 	u.c.t.Cleanup(cancel)
+
 	r, _ := http.NewRequestWithContext(ctx, http.MethodGet, u.address(route).String()+"?stream="+id, nil)
 	r.Header.Set("Accept", "text/event-stream")
 	resp, err := u.browser.Client.Do(r)
 	if err != nil || resp.StatusCode != http.StatusOK {
-		u.c.t.Fatalf("%s: connect: %v, %v", u, resp, err)
+		u.c.t.Fatalf("%s: opening an event stream: got %v, %v; want status 200", u, resp, err)
 	}
 	return &connection{pings, resp.Body}
 }
 
-// open reports whether data still comes through. A byte may pass just while the proxy ends the connection, so
-// ask a step later than it should have ended.
+// open reports whether the connection still carries data. A byte may get through while the proxy is closing
+// the connection, so check one step after it should have closed.
 func (c *connection) open() bool {
 	select {
 	case c.pings <- struct{}{}:
@@ -374,8 +391,8 @@ func (c *connection) open() bool {
 	return err == nil
 }
 
-// ends reports whether the connection ends without a further step of the clock. The proxy cuts it in the
-// background.
+// ends reports whether the connection closes without the clock advancing further. It waits, because the
+// proxy closes connections in the background.
 func (c *connection) ends() bool {
 	for began := time.Now(); c.open(); {
 		if time.Since(began) > 20*time.Second {
@@ -385,8 +402,9 @@ func (c *connection) ends() bool {
 	return true
 }
 
-// doctorFindsTheSecrets waits until doctor has this result for the client secret at each provider.
-func (c *company) doctorFindsTheSecrets(want iapmeshv1.CheckResult) {
+// awaitClientSecretChecks waits until doctor reports the wanted result for the client secret of each
+// provider.
+func (c *company) awaitClientSecretChecks(want iapmeshv1.CheckResult) {
 	c.t.Helper()
 	c.mesh.Eventually("each client secret is "+want.String(), func() bool {
 		var resp *iapmeshv1.DiagnoseResponse

@@ -8,66 +8,68 @@ import (
 	"time"
 )
 
-// claims are those of a token or of a userinfo answer.
+// claims holds the claims of a token or of a userinfo response.
 type claims = map[string]any
 
-// answer is an error of a token endpoint.
-type answer struct {
+// errorResponse is the status and body with which a provider endpoint fails.
+type errorResponse struct {
 	status int
 	body   string
 }
 
-// profile is how one provider behaves, if it is set up as its page in docs/identity-providers says. The
-// comment on each profile names what it was checked against. Discovery documents are abridged, and for hosted
-// services, they and the exact error responses are unconfirmed.
+// profile describes how one provider behaves when it is set up as its page in docs/identity-providers says.
+// The comment on each profile names the sources that it was checked against. Discovery documents are
+// abridged. For hosted services, the discovery documents and the exact error responses are unconfirmed.
 type profile struct {
-	name     string // of the IdentityProvider
-	title    string // its row in the table of the docs
+	name     string // name of the IdentityProvider resource
+	title    string // title of the provider's row in the manual's tables
 	source   string // the release or documentation that the profile was checked against
-	settings string // of the IdentityProvider, beside issuer, client and CA
-	oidc     string // the same, below oidc; BASE stands for the server's address
+	settings string // extra top-level YAML for the IdentityProvider resource
+	oidc     string // extra YAML under oidc; BASE stands for the server's address
 
-	issuer    string // the path
-	discovery string // BASE stands for the server's address
-	// idToken has the claims beside iss, aud, sub, iat, exp and nonce. refresh: it answers a refresh token.
+	issuer    string // path of the issuer URL
+	discovery string // discovery document; BASE stands for the server's address
+	// idToken returns the ID token's claims other than iss, aud, sub, iat, exp and nonce. refresh is true if
+	// the request used a refresh token.
 	idToken  func(g *grant, refresh bool) claims
-	userInfo func(g *grant) claims       // beside sub
+	userInfo func(g *grant) claims       // userinfo claims other than sub
 	offline  func(asked url.Values) bool // whether this sign-in gets a refresh token
 
-	method      string        // of client authentication; empty: either
-	wrongClient answer        // for another method, or another secret
-	refusal     answer        // for the refresh token of a disabled account; zero: it does not look
-	rotates     bool          // a refresh token works once
-	reissues    bool          // each refresh returns a new refresh token, and the old one stays valid
-	oneToken    bool          // a new refresh token replaces the user's previous one, from any browser
-	staleToken  answer        // for an unknown or replaced refresh token; zero: 400 invalid_grant
-	idle        time.Duration // after which a session and its refresh tokens end; 0: never
-	noOffline   answer        // for a code that was asked with offline_access; zero: that is allowed
-	chooses     bool          // it knows prompt=select_account
-	maxAge      bool          // its ID token has auth_time if the request has max_age
-	login       loginProfile
-	classes     classProfile
-	needsHint   bool // its sign-out needs id_token_hint
-	// report is the request by which it tells the mesh of a sign-out there; nil: it does not.
+	method         string        // required client authentication method; empty accepts both
+	wrongClient    errorResponse // response to a wrong method or client secret
+	refusal        errorResponse // response to a disabled account's refresh; zero if unchecked
+	rotates        bool          // each refresh token can be used only once
+	reissues       bool          // each refresh returns a new refresh token, and the old one stays valid
+	oneToken       bool          // a new refresh token replaces the user's previous one, from any browser
+	staleToken     errorResponse // response to an unknown or replaced refresh token; default 400 invalid_grant
+	idle           time.Duration // idle timeout of a session and its refresh tokens; 0 means none
+	noOffline      errorResponse // response to a code requested with offline_access; zero allows it
+	selectsAccount bool          // supports prompt=select_account
+	maxAge         bool          // ID tokens have auth_time if the request has max_age
+	login          loginProfile
+	classes        classProfile
+	needsHint      bool // sign-out requires id_token_hint
+	// report builds the request that notifies the mesh of a sign-out at the provider. It is nil if the
+	// provider sends no notification.
 	report func(s *server, at *ssoSession) *http.Request
 
-	noKeys bool // its key set is empty
+	noKeys bool // the JWKS is empty
 	github bool
 	saml   *samlProfile
-	staff  string // how rules name the group staff, after the provider; empty: it has no groups
+	staff  string // name of the staff group in rules, after "PROVIDER/"; empty if there are no groups
 }
 
-func withScope(asked url.Values) bool {
+func hasOfflineScope(asked url.Values) bool {
 	return slices.Contains(strings.Fields(asked.Get("scope")), "offline_access")
 }
 
 func (g *grant) has(scope string) bool {
-	return slices.Contains(strings.Fields(g.asked.Get("scope")), scope)
+	return slices.Contains(strings.Fields(g.params.Get("scope")), scope)
 }
 
 func (at *ssoSession) multiFactor() bool { return at.secondFactor || at.class != "" }
 
-// amr is a list of methods, which has those of second only after a second factor.
+// amr returns the amr claim: "pwd", followed by the given methods if the session used a second factor.
 func (g *grant) amr(second ...string) []string {
 	if !g.session.multiFactor() {
 		return []string{"pwd"}
@@ -97,9 +99,10 @@ func profiles() []profile {
 // The profile assumes refresh token rotation and client_secret_post, which are the harder settings.
 func auth0() profile {
 	const multiFactor = "http://schemas.openid.net/pape/policies/2007/06/multi-factor"
-	about := func(g *grant) claims {
+	userClaims := func(g *grant) claims {
 		return claims{"email": g.email(), "email_verified": true, "name": g.name, "https://iapmesh/groups": g.groups}
 	}
+
 	return profile{
 		name: "auth0", title: "[Auth0](auth0.md)", settings: "preset: auth0", staff: "staff", issuer: "/",
 		source: hostedDocs,
@@ -111,9 +114,9 @@ func auth0() profile {
 			"id_token_signing_alg_values_supported":["HS256","RS256","PS256"],
 			"token_endpoint_auth_methods_supported":["client_secret_basic","client_secret_post","private_key_jwt"]}`,
 		idToken: func(g *grant, refresh bool) claims {
-			c := about(g)
+			c := userClaims(g)
 			c["sid"] = g.session.id
-			if strings.Contains(g.asked.Get("prompt"), "login") {
+			if strings.Contains(g.params.Get("prompt"), "login") {
 				c["auth_time"] = g.session.began.Unix()
 			}
 			if g.session.multiFactor() && g.interactive && !refresh {
@@ -121,9 +124,9 @@ func auth0() profile {
 			}
 			return c
 		},
-		userInfo: about, offline: withScope, rotates: true, method: "client_secret_post",
-		wrongClient: answer{401, `{"error":"access_denied","error_description":"Unauthorized"}`},
-		refusal:     answer{403, `{"error":"invalid_grant","error_description":"user is blocked"}`},
+		userInfo: userClaims, offline: hasOfflineScope, rotates: true, method: "client_secret_post",
+		wrongClient: errorResponse{401, `{"error":"access_denied","error_description":"Unauthorized"}`},
+		refusal:     errorResponse{403, `{"error":"invalid_grant","error_description":"user is blocked"}`},
 		maxAge:      true,
 		classes:     classProfile{strong: multiFactor, multiFactor: multiFactor, unmet: "access_denied"},
 		report:      func(s *server, at *ssoSession) *http.Request { return s.backChannel(at, nil) },
@@ -144,6 +147,7 @@ func authelia() profile {
 		return claims{"auth_time": g.session.began.Unix(), "amr": g.amr("otp", "mfa"), "azp": clientID,
 			"groups": g.firstGroups}
 	}
+
 	return profile{
 		name: "authelia", title: "[Authelia](authelia.md)", settings: "preset: authelia", staff: "staff",
 		source: "source of 4.39.20",
@@ -165,7 +169,7 @@ func authelia() profile {
 			}
 			return claims{"email": g.email(), "email_verified": true, "name": g.name, "groups": g.groups}
 		},
-		offline: withScope, rotates: true, method: "client_secret_basic", wrongClient: answer{401, invalidClient},
+		offline: hasOfflineScope, rotates: true, method: "client_secret_basic", wrongClient: errorResponse{401, invalidClient},
 		login: autheliaLogin(),
 	}
 }
@@ -180,9 +184,10 @@ func authelia() profile {
 // The profile has the scope mapping that the manual suggests. By the preview of the 2025.10 release notes,
 // the default mapping sends email_verified: false. Error responses are unconfirmed.
 func authentik() profile {
-	about := func(g *grant) claims {
+	userClaims := func(g *grant) claims {
 		return claims{"email": g.email(), "email_verified": true, "name": g.name, "groups": g.groups}
 	}
+
 	return profile{
 		name: "authentik", title: "[authentik](authentik.md)", staff: "staff", issuer: "/application/o/mesh/",
 		source: "2026.2.2 (API reference) and development source",
@@ -193,12 +198,12 @@ func authentik() profile {
 			"scopes_supported":["email","offline_access","profile","openid"],
 			"token_endpoint_auth_methods_supported":["client_secret_post","client_secret_basic"]}`,
 		idToken: func(g *grant, _ bool) claims {
-			c := about(g)
+			c := userClaims(g)
 			c["auth_time"], c["amr"], c["sid"] = g.session.began.Unix(), g.amr("mfa"), g.session.id
 			return c
 		},
-		userInfo: about, offline: withScope, rotates: true,
-		wrongClient: answer{400, invalidClient}, refusal: answer{400, invalidGrant},
+		userInfo: userClaims, offline: hasOfflineScope, rotates: true,
+		wrongClient: errorResponse{400, invalidClient}, refusal: errorResponse{400, invalidGrant},
 		login:   authentikLogin(),
 		classes: classProfile{plain: "goauthentik.io/providers/oauth2/default"},
 		report:  func(s *server, at *ssoSession) *http.Request { return s.backChannel(at, nil) },
@@ -212,13 +217,14 @@ func authentik() profile {
 //   - oauth2.go: idTokenClaims has no auth_time, amr, acr or sid, and omits empty groups.
 //   - refreshhandlers.go: a replaced token gets status 400. A deleted user gets 500, like a storage failure.
 func dex() profile {
-	about := func(g *grant) claims {
+	userClaims := func(g *grant) claims {
 		c := claims{"email": g.email(), "email_verified": true, "name": g.name}
 		if g.has("groups") && len(g.groups) > 0 {
 			c["groups"] = g.groups
 		}
 		return c
 	}
+
 	return profile{
 		name: "dex", title: "[Dex](dex.md)", settings: "preset: dex", staff: "staff",
 		source: "source of 2.45.1",
@@ -227,22 +233,23 @@ func dex() profile {
 			"id_token_signing_alg_values_supported":["RS256"],
 			"scopes_supported":["openid","email","groups","profile","offline_access"],
 			"token_endpoint_auth_methods_supported":["client_secret_basic","client_secret_post"]}`,
-		idToken: func(g *grant, _ bool) claims { return about(g) }, userInfo: about,
-		offline: withScope, rotates: true, oneToken: true, login: loginProfile{wanted: always},
-		wrongClient: answer{401, invalidClient}, refusal: answer{500, `{"error":"invalid_request"}`},
-		staleToken: answer{400, `{"error":"invalid_request",
+		idToken: func(g *grant, _ bool) claims { return userClaims(g) }, userInfo: userClaims,
+		offline: hasOfflineScope, rotates: true, oneToken: true, login: loginProfile{wanted: always},
+		wrongClient: errorResponse{401, invalidClient}, refusal: errorResponse{500, `{"error":"invalid_request"}`},
+		staleToken: errorResponse{400, `{"error":"invalid_request",
 			"error_description":"Refresh token is invalid or has already been claimed by another client."}`},
 	}
 }
 
-// generic models no product. It has an SSO session and independent refresh tokens, and needs no preset.
+// generic does not model a real product. It has an SSO session and independent refresh tokens, and needs no
+// preset.
 func generic() profile {
 	p := dex()
 	return profile{
 		name: "generic", oidc: "scopes: [openid, email, profile, groups]", staff: "staff",
 		discovery: p.discovery, idToken: p.idToken, userInfo: p.userInfo,
-		offline: withScope, rotates: true, maxAge: true,
-		wrongClient: answer{401, invalidClient}, refusal: answer{400, invalidGrant},
+		offline: hasOfflineScope, rotates: true, maxAge: true,
+		wrongClient: errorResponse{401, invalidClient}, refusal: errorResponse{400, invalidGrant},
 	}
 }
 
@@ -269,10 +276,10 @@ func entra() profile {
 				"amr": g.amr("mfa"), "sid": g.session.id}
 		},
 		userInfo: func(g *grant) claims { return claims{"email": g.email(), "name": g.name} },
-		offline:  withScope, reissues: true, chooses: true, wrongClient: answer{401, invalidClient},
-		refusal: answer{400, `{"error":"interaction_required","error_description":"AADSTS53003: blocked"}`},
+		offline:  hasOfflineScope, reissues: true, selectsAccount: true, wrongClient: errorResponse{401, invalidClient},
+		refusal: errorResponse{400, `{"error":"interaction_required","error_description":"AADSTS53003: blocked"}`},
 		maxAge:  true, login: entraLogin(), classes: classProfile{strong: "c1", contexts: true},
-		report: func(s *server, at *ssoSession) *http.Request { // without iss
+		report: func(s *server, at *ssoSession) *http.Request { // the request has no iss parameter
 			return s.toMesh(http.MethodGet, "frontchannel_logout?sid="+at.id, "", "")
 		},
 	}
@@ -285,10 +292,10 @@ func gitHub() profile {
 	return profile{
 		name: "github", title: "[GitHub](github.md)", settings: "preset: github", staff: "acme-corp/staff",
 		source: hostedDocs,
-		github: true, chooses: true,
+		github: true, selectsAccount: true,
 		discovery: `{"authorization_endpoint":"BASE/login/oauth/authorize",
 			"token_endpoint":"BASE/login/oauth/access_token"}`,
-		wrongClient: answer{200, `{"error":"incorrect_client_credentials"}`},
+		wrongClient: errorResponse{200, `{"error":"incorrect_client_credentials"}`},
 	}
 }
 
@@ -296,9 +303,10 @@ func gitHub() profile {
 // apps that opt in get auth_time and amr. Quotations of that page confirm that Google cannot be asked to
 // reauthenticate. It is unconfirmed that a refresh token needs both access_type=offline and consent.
 func google() profile {
-	about := func(g *grant) claims {
+	userClaims := func(g *grant) claims {
 		return claims{"email": g.email(), "email_verified": true, "name": g.name, "hd": "example.com"}
 	}
+
 	return profile{
 		name: "google", title: "[Google](google.md)", settings: "preset: google",
 		source: hostedDocs,
@@ -308,11 +316,11 @@ func google() profile {
 			"id_token_signing_alg_values_supported":["RS256"],
 			"grant_types_supported":["authorization_code","refresh_token"],
 			"token_endpoint_auth_methods_supported":["client_secret_post","client_secret_basic"]}`,
-		idToken: func(g *grant, _ bool) claims { return about(g) }, userInfo: about,
+		idToken: func(g *grant, _ bool) claims { return userClaims(g) }, userInfo: userClaims,
 		offline: func(asked url.Values) bool {
 			return asked.Get("access_type") == "offline" && strings.Contains(asked.Get("prompt"), "consent")
 		},
-		chooses: true, wrongClient: answer{401, invalidClient}, refusal: answer{400, invalidGrant},
+		selectsAccount: true, wrongClient: errorResponse{401, invalidClient}, refusal: errorResponse{400, invalidGrant},
 		login: loginProfile{wanted: never},
 	}
 }
@@ -333,10 +341,11 @@ func googleOffline() profile {
 // The reissued refresh token and the errors not_allowed and "User disabled" match TokenManager.java of
 // unidentified versions. Step-up and logout are unconfirmed. The mesh recognizes Keycloak by its issuer.
 func keycloak() profile {
-	about := func(g *grant) claims {
+	userClaims := func(g *grant) claims {
 		return claims{"email": g.email(), "email_verified": true, "name": g.name,
 			"realm_access": claims{"roles": g.groups}}
 	}
+
 	const protocol = "BASE/realms/staff/protocol/openid-connect"
 	return profile{
 		name: "keycloak", title: "[Keycloak](keycloak.md)", oidc: "groups_claim: realm_access.roles",
@@ -351,25 +360,25 @@ func keycloak() profile {
 			"token_endpoint_auth_methods_supported":["private_key_jwt","client_secret_basic","client_secret_post"]}`,
 			"AT", protocol),
 		idToken: func(g *grant, _ bool) claims {
-			c := about(g)
+			c := userClaims(g)
 			c["auth_time"], c["amr"], c["sid"], c["azp"] = g.session.began.Unix(), g.amr("mfa"), g.session.id, clientID
 			return c
 		},
-		userInfo: about, offline: func(url.Values) bool { return true }, idle: 30 * time.Minute,
+		userInfo: userClaims, offline: func(url.Values) bool { return true }, idle: 30 * time.Minute,
 		classes:     classProfile{strong: "gold", plain: "1"},
 		reissues:    true,
-		noOffline:   answer{400, `{"error":"not_allowed"}`},
-		wrongClient: answer{401, `{"error":"unauthorized_client"}`},
-		refusal:     answer{400, `{"error":"invalid_grant","error_description":"User disabled"}`},
+		noOffline:   errorResponse{400, `{"error":"not_allowed"}`},
+		wrongClient: errorResponse{401, `{"error":"unauthorized_client"}`},
+		refusal:     errorResponse{400, `{"error":"invalid_grant","error_description":"User disabled"}`},
 		report: func(s *server, at *ssoSession) *http.Request {
 			return s.backChannel(at, claims{"revoke_offline_access": true})
 		},
 	}
 }
 
-// Checked against the unversioned page developer.okta.com/docs/guides/step-up-authentication: the claims, the
-// acr values and the error for an unmet value. The Shared Signals event is unconfirmed.
-// Everybody is in so many groups that the ID token does not fit into one cookie.
+// Checked against the unversioned page developer.okta.com/docs/guides/step-up-authentication: the claims,
+// the acr values and the error for an unmet value. The Shared Signals event is unconfirmed. Every user is
+// in so many groups that the ID token does not fit into one cookie.
 func okta() profile {
 	groups := func(g *grant) []string { return append(manyGroups(80), g.groups...) }
 	return profile{
@@ -389,10 +398,10 @@ func okta() profile {
 		userInfo: func(g *grant) claims {
 			return claims{"email": g.email(), "email_verified": true, "name": g.name, "groups": groups(g)}
 		},
-		offline: withScope, needsHint: true, login: loginProfile{oktaPipeline: "idx"},
+		offline: hasOfflineScope, needsHint: true, login: loginProfile{oktaPipeline: "idx"},
 		classes: classProfile{strong: "phr", multiFactor: "urn:okta:loa:2fa:any",
 			unmet: "unmet_authentication_requirements"},
-		wrongClient: answer{401, invalidClient}, refusal: answer{400, invalidGrant},
+		wrongClient: errorResponse{401, invalidClient}, refusal: errorResponse{400, invalidGrant},
 		report: func(s *server, at *ssoSession) *http.Request {
 			user := claims{"format": "iss_sub", "iss": s.issuerURL(), "sub": at.name}
 			return s.toMesh(http.MethodPost, "events", "application/secevent+jwt", s.sign(claims{"aud": "mesh",

@@ -27,7 +27,7 @@ import (
 // match the manual.
 func TestRealProviders(t *testing.T) {
 	if os.Getenv("IAPMESH_APPS") == "" {
-		t.Skip("make e2e-apps runs this test")
+		t.Skip("IAPMESH_APPS is not set: run this test with make e2e-apps")
 	}
 
 	for name, start := range map[string]func(*testing.T, *nodetest.Mesh) provider{
@@ -64,7 +64,8 @@ func newDaemon(t *testing.T, debianPackage string) *daemon {
 	t.Helper()
 	requirePackage(t, debianPackage)
 
-	// Outgoing connections take their ports on 127.0.0.1, so this port stays free until the server starts.
+	// Outgoing connections use source ports on 127.0.0.1, so this port on 127.0.0.2 stays free until the
+	// server starts.
 	listener := must.Get(net.Listen("tcp", "127.0.0.2:0"))
 	defer listener.Close()
 	return &daemon{t: t, dir: t.TempDir(), address: listener.Addr().String()}
@@ -134,7 +135,7 @@ func (d *daemon) start(cmd *exec.Cmd, env ...string) {
 	waittest.Eventually(d.t, cmd.Path+" listens", func() bool {
 		select {
 		case <-exited:
-			d.t.Fatalf("%s: %s", cmd.Path, cmd.ProcessState)
+			d.t.Fatalf("%s exited before it began to listen: %s", cmd.Path, cmd.ProcessState)
 		default:
 		}
 		conn, err := net.Dial("tcp", d.address)
@@ -142,7 +143,7 @@ func (d *daemon) start(cmd *exec.Cmd, env ...string) {
 	})
 }
 
-// portal is what the real providers have in common: a web site with a login form, backed by OpenLDAP.
+// portal is the part that the real providers share: a web site with a login form, backed by OpenLDAP.
 type portal struct {
 	*openLDAP
 	t        *testing.T

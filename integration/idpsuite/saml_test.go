@@ -26,11 +26,11 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-// samlProfile is how a provider writes its assertions.
+// samlProfile describes the assertions and logout messages of a SAML provider.
 type samlProfile struct {
-	format     string // of the NameID
+	format     string // NameID format
 	attributes func(at *ssoSession) map[string][]string
-	signOut    string // the binding of its messages for Single Logout; empty: it has none
+	signOut    string // binding for Single Logout messages; empty if unsupported
 
 	opaqueID      bool // the NameID is an object ID instead of the email
 	signsResponse bool // the signature covers the response instead of the assertion
@@ -52,13 +52,15 @@ const (
 	success    = `<p:Status><p:StatusCode Value="urn:oasis:names:tc:SAML:2.0:status:Success"/></p:Status>`
 )
 
-// samlProfiles are set up as docs/identity-providers/saml.md says. All three name a password as the class of
-// the authentication, also after a second factor. Only Entra ID can be asked for another one.
+// samlProfiles returns the SAML providers, set up as docs/identity-providers/saml.md says. All three report
+// the Password authentication context class, even after a second factor. Only Entra ID can be asked for
+// another class.
 func samlProfiles() []profile {
 	plain := func(at *ssoSession) map[string][]string {
 		return map[string][]string{"email": {at.email()}, "groups": at.groups}
 	}
 	x509Class := classProfile{strong: "urn:oasis:names:tc:SAML:2.0:ac:classes:X509", unmet: "NoAuthnContext"}
+
 	return []profile{
 		// Checked against single-sign-on-saml-protocol (dated 2024-04-08) and single-sign-out-saml-protocol
 		// (2024-01-30) at learn.microsoft.com/entra/identity-platform. They do not say what happens if the user
@@ -114,10 +116,12 @@ func (s *server) serveSAML(w http.ResponseWriter, r *http.Request) {
 			base64.StdEncoding.EncodeToString(samlCertificate()), signOut, redirect)
 		return
 	}
-	if r.FormValue("SAMLResponse") != "" { // to its LogoutRequest
+
+	if r.FormValue("SAMLResponse") != "" { // the mesh's response to the provider's LogoutRequest
 		return
 	}
-	var asked struct {
+
+	var request struct {
 		ID         string `xml:",attr"`
 		Back       string `xml:"AssertionConsumerServiceURL,attr"`
 		ForceAuthn bool   `xml:",attr"`
@@ -125,30 +129,32 @@ func (s *server) serveSAML(w http.ResponseWriter, r *http.Request) {
 		Classes    []string `xml:"RequestedAuthnContext>AuthnContextClassRef"`
 	}
 	deflated, _ := base64.StdEncoding.DecodeString(r.FormValue("SAMLRequest"))
-	if err := xml.NewDecoder(flate.NewReader(bytes.NewReader(deflated))).Decode(&asked); err != nil {
+	if err := xml.NewDecoder(flate.NewReader(bytes.NewReader(deflated))).Decode(&request); err != nil {
 		http.Error(w, err.Error(), http.StatusBadRequest)
 		return
 	}
+
 	if r.URL.Path == "/slo" {
 		if at := s.sessionOf(r); at != nil {
-			at.over = true
+			at.ended = true
 		}
 		back := s.mesh.In(region).URL(nodetest.SignInHost, "/.iapmesh/saml/sign_out")
-		s.sendSAML(w, r, s.saml.signOut, back, s.message("LogoutResponse", asked.ID, back, ""))
-	} else if at := s.signIn(w, r, asked.ForceAuthn); at != nil {
-		if unmet := s.classes.deliver(at, asked.Classes); unmet != "" {
+		s.sendSAML(w, r, s.saml.signOut, back, s.message("LogoutResponse", request.ID, back, ""))
+	} else if at := s.signIn(w, r, request.ForceAuthn); at != nil {
+		if unmet := s.classes.deliver(at, request.Classes); unmet != "" {
 			status := strings.Replace(success, `Success"/>`,
 				`Responder"><p:StatusCode Value="urn:oasis:names:tc:SAML:2.0:status:`+unmet+`"/></p:StatusCode>`, 1)
-			refusal := strings.Replace(s.message("Response", asked.ID, asked.Back, ""), success, status, 1)
-			s.sendSAML(w, r, post, asked.Back, refusal)
+			refusal := strings.Replace(s.message("Response", request.ID, request.Back, ""), success, status, 1)
+			s.sendSAML(w, r, post, request.Back, refusal)
 			return
 		}
-		assertion := s.assertion(at, asked.ID, asked.Back, asked.Issuer)
+
+		assertion := s.assertion(at, request.ID, request.Back, request.Issuer)
 		if s.saml.signsResponse {
-			s.sendSAML(w, r, post, asked.Back, s.signXML(s.message("Response", asked.ID, asked.Back, assertion)))
+			s.sendSAML(w, r, post, request.Back, s.signXML(s.message("Response", request.ID, request.Back, assertion)))
 			return
 		}
-		s.sendSAML(w, r, post, asked.Back, s.message("Response", asked.ID, asked.Back, s.signXML(assertion)))
+		s.sendSAML(w, r, post, request.Back, s.message("Response", request.ID, request.Back, s.signXML(assertion)))
 	}
 }
 
@@ -167,6 +173,7 @@ func (s *server) assertion(at *ssoSession, inResponseTo, recipient, audience str
 		fmt.Fprintf(&attributes, `<Attribute Name="%s"><AttributeValue>%s</AttributeValue></Attribute>`, name,
 			strings.Join(values, "</AttributeValue><AttributeValue>"))
 	}
+
 	now := s.mesh.Now()
 	return fmt.Sprintf(`<Assertion xmlns="%s" ID="_%s" Version="2.0" IssueInstant="%s">
 		<Issuer>%s</Issuer><Subject><NameID Format="%s">%s</NameID>
@@ -188,6 +195,7 @@ func (s *server) signXML(element string) string {
 		s.t.Error(err)
 		return ""
 	}
+
 	signer, _ := dsig.NewSigningContext(signingKey(), [][]byte{samlCertificate()})
 	signer.Canonicalizer = dsig.MakeC14N10ExclusiveCanonicalizerWithPrefixList("")
 	signed, err := signer.SignEnveloped(doc.Root())
@@ -195,12 +203,13 @@ func (s *server) signXML(element string) string {
 		s.t.Error(err)
 		return ""
 	}
+
 	doc.SetRoot(signed)
 	text, _ := doc.WriteToString()
 	return text
 }
 
-// sendSAML sends the browser to the mesh with an answer to its request.
+// sendSAML sends the browser back to the mesh with a SAML response, using the given binding.
 func (s *server) sendSAML(w http.ResponseWriter, r *http.Request, binding, to, message string) {
 	if binding == post {
 		fmt.Fprintf(w, `<html><form method="post" action="%s"><input type="hidden" name="SAMLResponse" value="%s">`+
@@ -208,6 +217,7 @@ func (s *server) sendSAML(w http.ResponseWriter, r *http.Request, binding, to, m
 			base64.StdEncoding.EncodeToString([]byte(message)), html.EscapeString(r.FormValue("RelayState")))
 		return
 	}
+
 	query := url.Values{"SAMLResponse": {deflate(message)}, "RelayState": {r.FormValue("RelayState")}}
 	http.Redirect(w, r, to+"?"+query.Encode(), http.StatusFound)
 }
@@ -220,19 +230,22 @@ func deflate(message string) string {
 	return base64.StdEncoding.EncodeToString(deflated.Bytes())
 }
 
-// logoutRequest is what the browser brings to the mesh after a sign-out at the provider.
+// logoutRequest returns the SAML LogoutRequest that the browser sends to the mesh after a sign-out at the
+// provider.
 func logoutRequest(s *server, at *ssoSession) *http.Request {
 	to := s.mesh.In(region).URL(nodetest.SignInHost, "/.iapmesh/saml/sign_out")
 	message := fmt.Sprintf(`<p:LogoutRequest xmlns:p="%s" xmlns="%s" ID="_%s" Version="2.0" IssueInstant="%s" `+
 		`Destination="%s"><Issuer>%s</Issuer><NameID Format="%s">%s</NameID><p:SessionIndex>%s</p:SessionIndex>`+
 		`</p:LogoutRequest>`, protocol, assertions, rand.Text(), instant(s.mesh.Now()), to, s.url, s.saml.format,
 		s.saml.nameID(at.account), at.index)
+
 	if s.saml.signOut == post {
 		form := url.Values{"SAMLRequest": {base64.StdEncoding.EncodeToString([]byte(s.signXML(message)))}}
 		r, _ := http.NewRequestWithContext(s.t.Context(), http.MethodPost, to, strings.NewReader(form.Encode()))
 		r.Header.Set("Content-Type", "application/x-www-form-urlencoded")
 		return r
 	}
+
 	query := url.Values{"SAMLRequest": {deflate(message)}, "SigAlg": {dsig.RSASHA256SignatureMethod}}.Encode()
 	digest := sha256.Sum256([]byte(query))
 	signature, _ := rsa.SignPKCS1v15(nil, signingKey(), crypto.SHA256, digest[:])

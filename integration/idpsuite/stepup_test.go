@@ -14,23 +14,24 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/tier"
 )
 
-// classProfile is how a provider deals with classes of authentication.
+// classProfile describes how a provider handles authentication context classes (acr).
 type classProfile struct {
-	strong      string // the class that a rule demands; empty: there is none to ask for
-	multiFactor string // another one that it delivers after a second factor
-	plain       string // what it names if it delivers neither
-	unmet       string // its error for a user without a passkey; empty: it signs them in without the class
-	contexts    bool   // it has Entra ID's claims parameter and acrs, and ignores acr_values
+	strong      string // the class that a rule requires; empty if none can be requested
+	multiFactor string // another class that the provider reports after a second factor
+	plain       string // the class that the provider reports otherwise
+	unmet       string // error for a user without a passkey; if empty, the user signs in without the class
+	contexts    bool   // uses Entra ID's claims parameter and acrs claim, and ignores acr_values
 }
 
-// demanded is the class in the rule of the route acr.
+// demanded returns the class that the acr route requires.
 func (c classProfile) demanded() string { return cmp.Or(c.strong, "phr") }
 
-// wanted reads the classes from an authorization request.
+// wanted returns the classes that an authorization request asks for.
 func (c classProfile) wanted(asked url.Values) []string {
 	if !c.contexts {
 		return strings.Fields(asked.Get("acr_values"))
 	}
+
 	var request struct {
 		IDToken struct{ ACRS struct{ Value string } } `json:"id_token"`
 	}
@@ -38,8 +39,8 @@ func (c classProfile) wanted(asked url.Values) []string {
 	return strings.Fields(request.IDToken.ACRS.Value)
 }
 
-// deliver asks the user for their passkey, if a class is wanted that the provider knows. It returns its
-// error, if it has one.
+// deliver authenticates the user with their passkey if the request asks for a class that the provider
+// knows. If the user has no passkey, it returns the provider's error code, which may be empty.
 func (c classProfile) deliver(at *ssoSession, wanted []string) (unmet string) {
 	i := slices.IndexFunc(wanted, func(class string) bool { return class == c.strong || class == c.multiFactor })
 	switch {
@@ -65,32 +66,39 @@ func (c classProfile) addTo(token claims, at *ssoSession) {
 
 var stepUpButton = regexp.MustCompile(`href="([^"]*step_up=[^"]*)"`)
 
-// stepsUp opens a route that refuses the user, and presses the page's button, if it has one. It reports
-// whether that leads to the application. If not, a page must say why, after at most one login.
+// stepsUp opens a route that denies the user, and follows the page's step-up button, if there is one. It
+// reports whether the user then reaches the application. If not, a page must explain why, after at most one
+// login.
 func (u *user) stepsUp(route string) bool {
 	u.c.t.Helper()
 	status, text := u.visit(route)
 	if status != http.StatusForbidden {
-		u.c.t.Fatalf("%s: %s before a step-up: %d %s", u, route, status, text)
+		u.c.t.Fatalf("%s: status of route %s before the step-up = %d, want 403: %s", u, route, status, text)
 	}
+
 	button := stepUpButton.FindStringSubmatch(text)
 	if button == nil {
 		return false
 	}
+
 	to, err := u.address(route).Parse(html.UnescapeString(button[1]))
 	if err != nil {
 		u.c.t.Fatal(err)
 	}
+
 	before := u.idp.logins(u.name)
 	status, text = u.open(to.String())
 	if n := u.idp.logins(u.name) - before; n > 1 {
-		u.c.t.Errorf("%s: a step-up for %s takes %d logins", u, route, n)
+		u.c.t.Errorf("%s: the step-up for route %s took %d logins, want at most 1", u, route, n)
 	}
+
 	if status != http.StatusOK && (status != http.StatusForbidden || !strings.Contains(text, "does not meet the requirements")) {
-		u.c.t.Errorf("%s: a step-up for %s ends with %d %s", u, route, status, text)
+		u.c.t.Errorf("%s: the step-up for route %s ended with status %d, want 200, or 403 with an explanation: %s",
+			u, route, status, text)
 	}
 	if u.opens(route) != (status == http.StatusOK) || !u.opens("any") {
-		u.c.t.Errorf("%s: after a step-up with %d, the user has the wrong access", u, status)
+		u.c.t.Errorf("%s: wrong access after a step-up with status %d, want the route allowed only after a 200, and the session still valid",
+			u, status)
 	}
 	return status == http.StatusOK
 }
@@ -108,15 +116,15 @@ func TestStepUpFailsWithoutSecondFactor(t *testing.T) {
 	for _, s := range c.servers {
 		u := c.signIn(s, "ana", false)
 		if u.opens("mfa12") {
-			t.Errorf("%s: a password counts as MFA", u)
+			t.Errorf("%s: the MFA route is allowed after a password-only sign-in, want it denied", u)
 		}
 
 		before := s.requestsSoFar()
 		if u.stepsUp("acr") {
-			t.Errorf("%s: has the class without a passkey", u)
+			t.Errorf("%s: the acr step-up succeeded without a passkey, want it to fail", u)
 		}
 		if n := s.requestsSoFar() - before; n > 1 {
-			t.Errorf("%s: a failed step-up asks the provider %d times", u, n)
+			t.Errorf("%s: a failed step-up sent %d sign-in requests to the provider, want at most 1", u, n)
 		}
 	}
 }

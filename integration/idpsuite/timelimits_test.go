@@ -20,10 +20,10 @@ const (
 	outage       = "IdP outage"
 )
 
-// results are the cells of the table, by provider and column.
+// results holds the measured cells of the table, by provider and column.
 type results map[[2]string]string
 
-// note keeps the first value of a cell.
+// note sets a cell, unless it already has a value.
 func (r results) note(u *user, column, value string) {
 	if !r.has(u, column) {
 		r[[2]string{u.at.name, column}] = value
@@ -52,7 +52,7 @@ func short(d time.Duration) string {
 	return fmt.Sprintf("%d min", d/time.Minute)
 }
 
-// lasted is how long something has lasted that has ended during the last step.
+// lasted formats the duration of something that ended during the last clock step.
 func (c *company) lasted() string { return short(c.elapsed - step) }
 
 func TestTimeLimitsMatchTheManual(t *testing.T) {
@@ -60,53 +60,57 @@ func TestTimeLimitsMatchTheManual(t *testing.T) {
 	tier.LongWithoutRace(t)
 
 	c, found := newCompany(t, profiles()), results{}
-	for _, measure := range []func(*company, results){changeGroup, disable, providerDown} {
+	for _, measure := range []func(*company, results){measureRemovedGroup, measureDisabledAccount, measureProviderOutage} {
 		c.elapsed = 0
 		measure(c, found)
 	}
 	checkManual(t, found.table())
 }
 
-func TestSessionLastsAWorkday(t *testing.T) {
+func TestSessionLastsUntilSessionMax(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 
 	// These cover an idle timeout at the provider, a shared refresh token, and rechecks through the browser.
 	c := newCompany(t, []profile{keycloak(), dex(), samlProfiles()[0]})
-	users := c.everywhere("ana")
-	c.until(workday-step, func() {
+	users := c.signInAtAllProviders("ana")
+	c.advanceTo(workday-step, func() {
 		for _, u := range users {
 			if status, text := u.visit("staff"); status != http.StatusOK || u.forms() != 1 {
-				c.t.Fatalf("%s: %d after %d forms: %s", u, status, u.forms(), text)
+				c.t.Fatalf("%s: got status %d after %d login forms, want 200 after 1 form: %s", u, status, u.forms(), text)
 			}
 			if !u.stream.open() {
-				c.t.Fatalf("%s: the connection has ended before session.max", u)
+				c.t.Fatalf("%s: the connection closed before session.max, want it open", u)
 			}
+
 			if c.elapsed%(2*time.Hour) != 0 {
 				continue
 			}
 			if u.opens("mfa1") || u.opens("mfa12") != u.at.traits().mfa {
-				c.t.Fatalf("%s: the second factor is renewed or lost", u)
+				c.t.Fatalf("%s: renewals changed the age of the MFA, want the 1h MFA route denied, and the 12h route allowed if the provider reports MFA",
+					u)
 			}
 		}
 	})
-	c.until(workday+2*step, func() {})
+
+	c.advanceTo(workday+2*step, func() {})
 	for _, u := range users {
 		if !u.stream.ends() || u.fetches("staff") {
-			c.t.Errorf("%s: the session outlasts session.max", u)
+			c.t.Errorf("%s: the session or its connection still works after session.max, want both ended", u)
 		}
 	}
 }
 
-func changeGroup(c *company, found results) {
-	users := c.everywhere("ana")
+func measureRemovedGroup(c *company, found results) {
+	users := c.signInAtAllProviders("ana")
 	for _, u := range users {
 		u.at.change(func() { u.groups = []string{"all"} })
 		if u.at.staff == "" {
 			found.note(u, lostGroup, "no groups")
 		}
 	}
-	c.until(time.Hour+step, func() {
+
+	c.advanceTo(time.Hour+step, func() {
 		for _, u := range users {
 			if !found.has(u, lostGroup) && !u.fetches("staff") {
 				found.note(u, lostGroup, c.lasted())
@@ -115,52 +119,56 @@ func changeGroup(c *company, found results) {
 	})
 }
 
-func disable(c *company, found results) {
-	users, out := c.everywhere("bob"), map[*user]time.Duration{}
+func measureDisabledAccount(c *company, found results) {
+	users, deniedAt := c.signInAtAllProviders("bob"), map[*user]time.Duration{}
 	for _, u := range users {
-		u.stream = u.connect("any") // which needs neither groups nor address
+		u.stream = u.connect("any") // this route depends on neither groups nor email
 		u.at.change(func() { u.disabled = true })
 	}
-	c.until(workday+2*step, func() {
+
+	c.advanceTo(workday+2*step, func() {
 		for _, u := range users {
 			switch {
-			case out[u] == 0 && !u.fetches("any"):
-				out[u] = c.elapsed
+			case deniedAt[u] == 0 && !u.fetches("any"):
+				deniedAt[u] = c.elapsed
 				if u.opens("any") {
-					c.t.Errorf("%s: the browser is still let in", u)
+					c.t.Errorf("%s: the disabled user's browser can still open the route, want access denied", u)
 				}
 				found.note(u, disabledUser, c.lasted())
-			case out[u] == 0:
-			case c.elapsed == out[u]+step && !u.stream.open():
-				found.note(u, disabledConn, short(out[u]-step))
+			case deniedAt[u] == 0:
+			case c.elapsed == deniedAt[u]+step && !u.stream.open():
+				found.note(u, disabledConn, short(deniedAt[u]-step))
 			case c.elapsed == workday-step && u.stream.open():
 				found.note(u, disabledConn, short(workday))
 			case c.elapsed == workday+2*step && !u.stream.ends():
-				c.t.Errorf("%s: the connection outlasts session.max", u)
+				c.t.Errorf("%s: the connection is still open after session.max, want it closed", u)
 			}
 		}
 	})
 }
 
-func providerDown(c *company, found results) {
-	users := c.everywhere("carol")
+func measureProviderOutage(c *company, found results) {
+	users := c.signInAtAllProviders("carol")
 	for _, s := range c.servers {
 		s.change(func() { s.down = true })
 	}
-	c.until(5*time.Hour+step, func() {
+
+	c.advanceTo(5*time.Hour+step, func() {
 		for _, u := range users {
 			if !found.has(u, outage) && !u.fetches("staff") {
 				found.note(u, outage, c.lasted())
 			}
 		}
 	})
+
 	for _, s := range c.servers {
 		s.change(func() { s.down = false })
 	}
-	c.until(c.elapsed+step, func() {})
+	c.advanceTo(c.elapsed+step, func() {})
+
 	for _, u := range users {
 		if status, text := u.visit("staff"); status != http.StatusOK {
-			c.t.Errorf("%s: the provider is back: %d %s", u, status, text)
+			c.t.Errorf("%s: status after the provider recovered = %d, want 200: %s", u, status, text)
 		}
 	}
 }
@@ -172,11 +180,11 @@ func TestSignOutEndsConnectionsAfterManyRechecks(t *testing.T) {
 	tier.LongWithoutRace(t)
 
 	c := newCompany(t, []profile{google(), samlProfiles()[0]})
-	users := c.everywhere("ana")
-	c.until(5*time.Hour, func() {
+	users := c.signInAtAllProviders("ana")
+	c.advanceTo(5*time.Hour, func() {
 		for _, u := range users {
 			if !u.opens("any") || !u.stream.open() {
-				t.Fatalf("%s: access has ended before the sign-out", u)
+				t.Fatalf("%s: the session or its connection ended before the sign-out, want both alive", u)
 			}
 		}
 	})
@@ -184,7 +192,7 @@ func TestSignOutEndsConnectionsAfterManyRechecks(t *testing.T) {
 	for _, u := range users {
 		u.signOut()
 		if !u.stream.ends() {
-			t.Errorf("%s: the connection outlasts the sign-out", u)
+			t.Errorf("%s: the connection is still open after the sign-out, want it closed", u)
 		}
 	}
 }

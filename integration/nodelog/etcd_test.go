@@ -17,6 +17,7 @@ import (
 func TestLeadershipAndQuorumAreLoggedWithEtcd(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
+
 	dir, address := t.TempDir(), nodetest.Addresses(t)()
 	stopEtcd := startEtcd(t, dir, address)
 	log := &meshLog{T: t}
@@ -32,7 +33,7 @@ func TestLeadershipAndQuorumAreLoggedWithEtcd(t *testing.T) {
 	})
 	log.awaitLeader(before, mesh)
 	if log.has(before, "level=WARN", `error="this node is no longer the leader"`) {
-		t.Error("the transfer caused a warning")
+		t.Error("the leadership transfer logged a \"no longer the leader\" warning, want none")
 	}
 
 	before = len(log.all())
@@ -44,7 +45,7 @@ func TestLeadershipAndQuorumAreLoggedWithEtcd(t *testing.T) {
 	log.await(before, restored, "node=eu-1")
 	log.await(before, restored, "node=us-1")
 	for _, r := range mesh.Regions() {
-		r.Stop() // etcd would wait for its clients
+		r.Stop() // stop the nodes first, because etcd waits for its clients when it closes
 	}
 }
 

@@ -13,6 +13,7 @@ import (
 func TestLeaderLogsStoppedLostAndReturnedNodes(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
+
 	log := &meshLog{T: t}
 	mesh := nodetest.Start(log, "eu")
 	edge := mesh.AddNode("edge", "proxy")
@@ -30,9 +31,9 @@ func TestLeaderLogsStoppedLostAndReturnedNodes(t *testing.T) {
 	mesh.Heal("edge")
 	log.await(before, `level=INFO msg="node returned"`, subject)
 
-	// Dashboards join this series to show the same name.
+	// Dashboards join on this series to show the same node name as the log.
 	want := fmt.Sprintf(`iapmesh_build_info{node="edge-1",region="edge",version=%q} 1`, node.Version())
 	if !strings.Contains(edge.Metrics(), want) {
-		t.Errorf("the metrics lack %s", want)
+		t.Errorf("the proxy's metrics do not contain %s", want)
 	}
 }

@@ -63,9 +63,9 @@ func (l *meshLog) await(from int, fields ...string) {
 	})
 }
 
-// wantNoWarnings fails the test for each warning or error. On an overloaded machine, a restart can really take
-// longer than retrylog.Grace. A warning is therefore correct if the node first logged the same message at a
-// lower level at least that long ago.
+// wantNoWarnings fails the test for each logged warning or error. On an overloaded machine, a restart can
+// really take longer than retrylog.Grace. A warning is therefore accepted if the node first logged the same
+// message at a lower level at least that long before.
 func (l *meshLog) wantNoWarnings() {
 	l.Helper()
 	fields := regexp.MustCompile(`^time=(\S+) level=(\S+) (msg=.*? node=\S+)`)
@@ -75,7 +75,7 @@ func (l *meshLog) wantNoWarnings() {
 		m := fields.FindStringSubmatch(line)
 		if m == nil {
 			if strings.Contains(line, " level=WARN ") || strings.Contains(line, " level=ERROR ") {
-				l.Errorf("logged: %s", line)
+				l.Errorf("unexpected warning or error in the log: %s", line)
 			}
 			continue
 		}
@@ -90,7 +90,7 @@ func (l *meshLog) wantNoWarnings() {
 		case retried && at.Sub(first) > retrylog.Grace-time.Second:
 			l.Logf("a failure persisted, because this machine is slow: %s", line)
 		default:
-			l.Errorf("logged: %s", line)
+			l.Errorf("unexpected warning or error in the log: %s", line)
 		}
 	}
 }

@@ -11,10 +11,12 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-// With etcd, a control node stays current although no other node can connect to it.
+// With etcd, a control node keeps its state up to date even if no other node can connect to it. The stalled
+// rollout must still be logged.
 func TestStalledRolloutIsLoggedWithEtcd(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
+
 	address := nodetest.Addresses(t)()
 	startEtcd(t, t.TempDir(), address)
 	log := &meshLog{T: t}
@@ -30,7 +32,7 @@ func TestStalledRolloutIsLoggedWithEtcd(t *testing.T) {
 
 	reason := "this control node can reach the leader, but eu-1 cannot connect to it at " + updated.API() +
 		". Check its DNS record and its inbound network access"
-	mesh.Eventually("/readyz gives the reason", func() bool {
+	mesh.Eventually("/readyz reports why the node is not ready", func() bool {
 		return strings.Contains(updated.Unready(), reason)
 	})
 	mesh.Drift(time.Minute)

@@ -10,7 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/tier"
 )
 
-// change is an operation that an interrupt step can make.
+// change is a mutating operation that an interrupt step can perform and interrupt.
 type change struct {
 	name   string
 	method string
@@ -96,7 +96,7 @@ func changeNames() (names []string) {
 	return names
 }
 
-// notInterrupted says why no change covers a mutating RPC.
+// notInterrupted maps each mutating RPC that no change covers to the reason why.
 func notInterrupted() map[string]string {
 	const (
 		noCommit   = "it makes no commit after which the step could strike"
@@ -135,7 +135,7 @@ func notInterrupted() map[string]string {
 	}
 }
 
-func TestEveryMutatingRPCIsInterrupted(t *testing.T) {
+func TestInterruptStepsCoverEveryMutatingRPC(t *testing.T) {
 	t.Parallel()
 	excused := notInterrupted()
 
@@ -146,7 +146,7 @@ func TestEveryMutatingRPCIsInterrupted(t *testing.T) {
 		case row.Mutates && !covered && why == "":
 			t.Errorf("%s changes state: add it to changes, or give the reason in notInterrupted", name)
 		case why != "" && (covered || !row.Mutates):
-			t.Errorf("%s needs no entry in notInterrupted", name)
+			t.Errorf("%s is covered or does not mutate state: remove it from notInterrupted", name)
 		}
 		delete(excused, name)
 	}
@@ -162,7 +162,7 @@ func TestEveryMutatingRPCIsInterrupted(t *testing.T) {
 }
 
 // Random sequences may miss a change for a long time, so this test plays each of them.
-func TestInterruptedChanges(t *testing.T) {
+func TestInterruptedChangesAreAtomic(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 

@@ -32,7 +32,7 @@ func (c *cluster) probes(credentials []*credential) (out []probe) {
 		case cred.kind == adminProfile, cred.kind == adminSession:
 			targets = c.controls
 		case cred.kind == provisioningKey && c.hasQuorum():
-			targets = c.reachableControls()[:1] // every join ends at the leader
+			targets = c.reachableControls()[:1] // every join is decided by the leader
 		case cred.kind == provisioningKey:
 			targets = nil
 		}
@@ -74,12 +74,13 @@ func (c *cluster) checkSafetyWithin(credentials []*credential, timeout time.Dura
 	for _, p := range c.run(probes, timeout) {
 		if p.err == nil {
 			r := p.credential.revokedAt(p.machine.nodeName())
-			c.t.Fatalf("safety: %s works after step %d (%s)", p, r.createdAt, r.step)
+			c.t.Fatalf("safety: %s is still accepted after its revocation in step %d (%s)", p, r.createdAt, r.step)
 		}
 	}
 }
 
-// settle heals all faults. Then every revocation must reach every node, and invariant 2 must hold.
+// settle heals all faults. Every revocation must then reach every node, and the liveness invariant must
+// hold.
 func (c *cluster) settle([]string) error {
 	for _, m := range c.machines {
 		c.setCut(m, false)

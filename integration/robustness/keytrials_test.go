@@ -13,7 +13,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// manyKeys and manyNodes exceed what one commit of a revocation or a suspension takes.
+// manyKeys and manyNodes are too many for a revocation or a suspension to handle in one commit.
 const manyKeys, manyNodes = 22, 22
 
 func (f *fixture) issueKeyTrial() *trial {
@@ -35,7 +35,7 @@ func (f *fixture) rotateKeyTrial() *trial {
 	return &trial{
 		send: unary(iapmeshv1.KeyServiceClient.RotateKey, f.rotation(successor)),
 		observe: f.describeKeys(func(k *iapmeshv1.ProvisioningKey) string {
-			return only(k.Id == successor.ID(), "new ") + short(k.State)
+			return wordIf(k.Id == successor.ID(), "new ") + short(k.State)
 		}),
 		want: "1 RETIRING, 1 new ACTIVE",
 	}
@@ -60,7 +60,8 @@ func (f *fixture) approveKeyTrial() *trial {
 	}
 }
 
-// schedule names a rotator that never runs, so only the administrator's calls change the key.
+// schedule returns a request that schedules a new key's rotation, and the key's path in the store. The
+// rotator that it names never runs, so only the administrator's calls change the key.
 func (f *fixture) schedule() (*iapmeshv1.ScheduleKeyRequest, string) {
 	rotator, key := f.newNodes(1)[0], f.newKey(f.name+"-scheduled").ID()
 	return &iapmeshv1.ScheduleKeyRequest{Key: key, RotateEvery: durationpb.New(6 * grace),
@@ -82,7 +83,7 @@ func (f *fixture) requestRotationTrial() *trial {
 			&iapmeshv1.RequestKeyRotationRequest{Key: req.Key})}
 }
 
-// newChain issues a key and rotates it until its name covers manyKeys.
+// newChain issues a key and rotates it until manyKeys keys share its name.
 func (f *fixture) newChain() {
 	f.newKey(f.name)
 	for range manyKeys - 1 {
@@ -141,6 +142,7 @@ func (f *fixture) rotateCATrial() *trial {
 		return read(f.cluster, iapmeshv1.InternalKeyServiceClient.ListAuthorities,
 			&iapmeshv1.ListAuthoritiesRequest{}).Authorities
 	}
+
 	old := map[string]bool{}
 	for _, a := range list() {
 		old[a.Authority.Serial] = true
@@ -149,14 +151,15 @@ func (f *fixture) rotateCATrial() *trial {
 	return &trial{
 		send: unary(iapmeshv1.InternalKeyServiceClient.RotateAuthority, &iapmeshv1.RotateAuthorityRequest{}),
 		observe: func() string {
-			return tally(list(), func(a *iapmeshv1.AuthorityStatus) string { return only(!old[a.Authority.Serial], "new") })
+			return tally(list(), func(a *iapmeshv1.AuthorityStatus) string { return wordIf(!old[a.Authority.Serial], "new") })
 		},
 		want: "1 new", finish: f.awaitNewCA,
 	}
 }
 
 func (f *fixture) rotateGossipKeyTrial() *trial {
-	// Revoking a node begins a rotation, during which another one is refused.
+	// Revoking a node starts a gossip key rotation, and a second rotation is refused until the first has
+	// finished.
 	if f.allReachable() {
 		f.eventually("liveness", func() error {
 			if phase := f.mesh.GossipRing().Phase; phase != iapmeshv1.GossipRingPhase_GOSSIP_RING_PHASE_STEADY {
@@ -188,10 +191,12 @@ func (f *fixture) signingKeys(keep func(*iapmeshv1.SigningKey) bool) (keys []*ia
 func (f *fixture) rotateSessionKeysTrial() *trial {
 	const count = txn.FullBatch + 1
 	f.newNodes(count)
+
 	observe := func() string {
 		keys := f.signingKeys(func(k *iapmeshv1.SigningKey) bool { return k.Region == f.name && k.Node != "" })
-		return tally(keys, func(k *iapmeshv1.SigningKey) string { return short(k.State) + only(k.RotateRequested, " due") })
+		return tally(keys, func(k *iapmeshv1.SigningKey) string { return short(k.State) + wordIf(k.RotateRequested, " due") })
 	}
+
 	f.eventually("liveness", func() error {
 		if got := observe(); got != fmt.Sprint(count, " ACTIVE") {
 			return fmt.Errorf("the session keys of new nodes are %s", got)
@@ -223,7 +228,7 @@ func (f *fixture) replaceSSHCAsTrial() *trial {
 		if slices.ContainsFunc(old, same) {
 			return "old " + short(k.State)
 		}
-		return only(!slices.ContainsFunc(earlier, same) && slices.ContainsFunc(old, sameRegion), "new "+short(k.State))
+		return wordIf(!slices.ContainsFunc(earlier, same) && slices.ContainsFunc(old, sameRegion), "new "+short(k.State))
 	}
 
 	return &trial{

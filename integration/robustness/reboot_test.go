@@ -23,9 +23,9 @@ var (
 // backoff after any of the downtimes.
 const catchUpDeadline = 6 * time.Second
 
-// reboot keeps a node down for longer than Raft's backoff, and revokes a session meanwhile. Beside a healthy
-// leader, the node must not be ready before it has the revocation. The arguments are the node, the downtime and
-// the kind of revocation.
+// reboot keeps a node down for longer than Raft's backoff, and revokes a session meanwhile. If the leader
+// is healthy, the node must not become ready before it has the revocation. The arguments are the node, the
+// downtime and the kind of revocation.
 func (c *cluster) reboot(args []string) error {
 	if len(c.controls) < 3 && args[0] != aProxy {
 		return errNotApplicable
@@ -37,6 +37,7 @@ func (c *cluster) reboot(args []string) error {
 	if c.etcd == nil {
 		c.awaitVoters()
 	}
+
 	browsers, err := c.newSessions(1)
 	if err != nil {
 		return err
@@ -62,7 +63,7 @@ func (c *cluster) reboot(args []string) error {
 			c.t.Fatalf("safety: %s is ready after a reboot, but %v", m.nodeName(), stale)
 		}
 		if late != nil && m.isControl() && m.etcd == nil {
-			c.t.Fatalf("liveness: %s after a reboot: %v", catchUpDeadline, late)
+			c.t.Fatalf("liveness: the control node is not ready within %s after a reboot: %v", catchUpDeadline, late)
 		}
 	}
 

@@ -33,7 +33,8 @@ func (f *fixture) releaseNodeTrial() *trial {
 		observe: f.nodeStates, want: "1 ACTIVE", finish: f.revokeNodes}
 }
 
-// Like revokeNodeTrial, it names the node as a person would. The name is free once the node is gone.
+// removeNodeTrial, like revokeNodeTrial, identifies the node by name, as a person would. The name becomes
+// free once the node is gone.
 func (f *fixture) removeNodeTrial() *trial {
 	f.newNodes(1)
 	req := &iapmeshv1.RemoveNodeRequest{Node: f.name + "-0", Reason: reason}
@@ -75,7 +76,7 @@ func (f *fixture) acceptLossTrial() *trial {
 func (f *fixture) adminStates() string {
 	admins := read(f.cluster, iapmeshv1.AdminServiceClient.ListAdmins, &iapmeshv1.ListAdminsRequest{}).Admins
 	return tally(admins, func(a *iapmeshv1.Admin) string {
-		return only(a.Name == f.name, only(a.RevokedAt != nil, "revoked ")+"administrator")
+		return wordIf(a.Name == f.name, wordIf(a.RevokedAt != nil, "revoked ")+"administrator")
 	})
 }
 
@@ -110,11 +111,11 @@ func (f *fixture) blockRequest() *iapmeshv1.RevokeRequest {
 		Block: true, Reason: reason}
 }
 
-// blocks counts only committed blocks, which have a revision.
+// blocks describes the blocks of the fixture's user. A block without a revision is marked as uncommitted.
 func (f *fixture) blocks() string {
 	list := read(f.cluster, iapmeshv1.RevocationServiceClient.ListRevocations, &iapmeshv1.ListRevocationsRequest{})
 	return tally(list.Revocations, func(r *iapmeshv1.RevocationStatus) string {
-		return only(r.Revocation.Value == f.subject() && r.Revocation.Block, only(r.Revision == nil, "uncommitted ")+"block")
+		return wordIf(r.Revocation.Value == f.subject() && r.Revocation.Block, wordIf(r.Revision == nil, "uncommitted ")+"block")
 	})
 }
 
@@ -146,7 +147,8 @@ func (f *fixture) denyTrial() *trial {
 		observe: f.blocks, want: "1 block"}
 }
 
-// services returns a request for that many resources, each of which is one record.
+// services returns a request that applies count Service resources, each of which is one record in the
+// store.
 func (f *fixture) services(count int) *iapmeshv1.ApplyRequest {
 	req := &iapmeshv1.ApplyRequest{}
 	for i := range count {
@@ -160,7 +162,7 @@ func (f *fixture) services(count int) *iapmeshv1.ApplyRequest {
 func (f *fixture) countServices() string {
 	list := read(f.cluster, iapmeshv1.ConfigServiceClient.GetResources, &iapmeshv1.GetResourcesRequest{Kind: "Service"})
 	return tally(list.Resources, func(r *iapmeshv1.Resource) string {
-		return only(strings.HasPrefix(r.Name, f.name+"-"), "services")
+		return wordIf(strings.HasPrefix(r.Name, f.name+"-"), "services")
 	})
 }
 
@@ -221,7 +223,7 @@ func (f *fixture) endWritesTrial() *trial {
 
 func (f *fixture) lostCommits() string {
 	resp := read(f.cluster, iapmeshv1.HistoryServiceClient.GetLostCommits, &iapmeshv1.GetLostCommitsRequest{})
-	return only(resp.Lost != nil, "lost commits")
+	return wordIf(resp.Lost != nil, "lost commits")
 }
 
 // settleLostCommitsTrial applies only after a lose-commits step that the mesh has noticed.
@@ -233,7 +235,7 @@ func (f *fixture) settleLostCommitsTrial() *trial {
 		send: unary(iapmeshv1.HistoryServiceClient.SettleLostCommits, &iapmeshv1.SettleLostCommitsRequest{})}
 }
 
-// restoration describes the latest restore. Its epoch shows whether it has happened twice.
+// restoration describes the latest restore. Its epoch reveals whether the restore was executed twice.
 func (f *fixture) restoration() string {
 	r := read(f.cluster, iapmeshv1.SnapshotServiceClient.GetRestoration, &iapmeshv1.GetRestorationRequest{}).
 		Status.Restoration
@@ -241,7 +243,7 @@ func (f *fixture) restoration() string {
 }
 
 func describeRestoration(epoch uint64, phase iapmeshv1.RestorationPhase, accepted bool) string {
-	return fmt.Sprint("epoch ", epoch, " in ", phase, only(accepted, ", list accepted"))
+	return fmt.Sprint("epoch ", epoch, " in ", phase, wordIf(accepted, ", list accepted"))
 }
 
 func (f *fixture) restoreTrial() *trial {
@@ -279,6 +281,7 @@ func (f *fixture) confirmTrial() *trial {
 	for i := range count {
 		ids = append(ids, f.newKey(fmt.Sprint(f.name, "-", i)).ID())
 	}
+
 	f.must(f.snapshot(nil))
 	if _, err := f.mesh.TryRestore(f.backup.snapshot); err != nil {
 		return nil

@@ -24,10 +24,10 @@ const (
 	devicePath = "/.iapmesh/sign_in?step_up=device%3Dlaptops&rd=" + managedPath
 )
 
-// browser is one user agent, with the session that it uses now.
+// browser is one user agent, with its current session.
 type browser struct {
 	*dev.Browser
-	labels     []string // for each of its sessions
+	labels     []string // labels that each of the browser's sessions gets
 	user       string
 	sessionID  string
 	session    *credential
@@ -61,7 +61,7 @@ func (c *cluster) addAccounts() {
 			}})
 	}
 
-	// The laptop is tried with ana's account, so it cannot be used while she is blocked.
+	// The laptop is tested with ana's account, so it cannot be used while she is blocked.
 	c.model.add(&credential{kind: device, name: laptop, labels: []string{"laptop", "account:ana"},
 		try: func(ctx context.Context, m *machine) error {
 			_, err := c.authenticate(ctx, c.newBrowser(true), m.URL(nodetest.EchoHost, devicePath), "ana")
@@ -69,7 +69,8 @@ func (c *cluster) addAccounts() {
 		}})
 }
 
-// authenticate opens an address, signs in, and returns what the application was told about the user.
+// authenticate opens an address, signs in, and returns the claims that the application received about the
+// user.
 func (c *cluster) authenticate(ctx context.Context, b *browser, address, user string) (app.Claims, error) {
 	defer b.Client.CloseIdleConnections()
 	var claims app.Claims
@@ -130,6 +131,7 @@ func (c *cluster) startSession(m *machine, b *browser, path, user string) error 
 	if !m.up {
 		return errNotApplicable
 	}
+
 	address := m.URL(nodetest.EchoHost, path)
 	claims, err := c.authenticate(c.t.Context(), b, address, user)
 	if err != nil {
@@ -173,7 +175,7 @@ func (c *cluster) stepUp(args []string) error {
 	}
 
 	if user != b.user { // switching accounts may end the sessions of the previous account
-		unspecify(c.model.labelled(b.labels[0]))
+		markUnspecified(c.model.labelled(b.labels[0]))
 	}
 	return c.startSession(m, b, signInPath+"&step_up=mfa", user)
 }
@@ -187,9 +189,10 @@ func (c *cluster) signOut(args []string) error {
 	if b == nil || !m.up || b.session.revoked() || b.session.try(c.t.Context(), m) != nil {
 		return errNotApplicable
 	}
+
 	delete(c.browsers, args[1])
 	sessions := c.model.labelled(b.labels[0])
-	unspecify(sessions)
+	markUnspecified(sessions)
 
 	req, err := http.NewRequestWithContext(c.t.Context(), http.MethodPost,
 		m.URL(nodetest.EchoHost, "/.iapmesh/sign_out"), nil)

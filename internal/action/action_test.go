@@ -15,7 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/action"
 )
 
-func TestEveryActionHasARow(t *testing.T) {
+func TestEveryActionHasNameAndControlNodeRecordKind(t *testing.T) {
 	t.Parallel()
 	for _, a := range action.All() {
 		row := a.Row()
@@ -23,34 +23,37 @@ func TestEveryActionHasARow(t *testing.T) {
 			t.Errorf("action %d: the row is %+v, want a name and a kind that control nodes write", a, row)
 		}
 	}
+
 	if none := action.Action(0).Row(); none.Effect != action.Grants {
-		t.Errorf("what has no row has the effect %d, want the strictest", none.Effect)
+		t.Errorf("effect of an action without a row = %d, want Grants, the strictest effect", none.Effect)
 	}
 }
 
-// waysAround are the calls that could change the mesh or record an action without txn.Writer.Act, with the
-// files that may make them.
-var waysAround = map[string][]string{
-	"Update":             {"control/secrets/secret.go"}, // UpdateWithKey, for other programs
+// bypassCalls lists the methods that could change the mesh or record an action without txn.Writer.Act, each
+// with the files that are allowed to call it.
+var bypassCalls = map[string][]string{
+	"Update":             {"control/secrets/secret.go"}, // UpdateWithKey, which is offered to other programs
 	"UpdateConcurrently": nil,
 	"UpdateWithKey":      nil,
 	"RecordChange":       nil,
 	"Record(ctx, kind)":  nil,
-	// Into an engine that no leader uses yet. engine.go only passes on the commits of others.
+	// These commit to an engine that no leader uses yet. engine.go only forwards its callers' commits.
 	"Commit":       {"control/found.go", "control/engine.go", "bootstrap/migrate.go", "engine.go"},
 	"AdvanceEpoch": {"control/engine.go", "control/restore/restore.go", "bootstrap/engine.go"},
-	// A refused join, a transfer, the migration from 0.1 and the end of a connection are no commits of Act.
+	// A refused join, a leadership transfer, the migration from 0.1 and ending a connection are not committed
+	// through Act.
 	"Note": {"control/provision/join.go", "control/transfer.go", "control.go",
 		"internal/connections/end.go"},
 	"NoteOfRequest": nil,
 }
 
-func findWaysAround(t *testing.T, name string, source []byte) (found []string) {
+func findBypassCalls(t *testing.T, name string, source []byte) (found []string) {
 	t.Helper()
 	file, err := parser.ParseFile(token.NewFileSet(), name, source, parser.SkipObjectResolution)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	ast.Inspect(file, func(n ast.Node) bool {
 		call, ok := n.(*ast.CallExpr)
 		if !ok || len(call.Args) < 2 || !strings.Contains(strings.ToLower(types.ExprString(call.Args[0])), "ctx") {
@@ -60,37 +63,40 @@ func findWaysAround(t *testing.T, name string, source []byte) (found []string) {
 		if !ok {
 			return true
 		}
-		way := method.Sel.Name
-		if way == "Record" && len(call.Args) == 4 {
-			way = "Record(ctx, kind)"
+
+		methodName := method.Sel.Name
+		if methodName == "Record" && len(call.Args) == 4 {
+			methodName = "Record(ctx, kind)"
 		}
-		if allowed, listed := waysAround[way]; listed && !slices.Contains(allowed, name) {
-			found = append(found, way)
+		if allowed, listed := bypassCalls[methodName]; listed && !slices.Contains(allowed, name) {
+			found = append(found, methodName)
 		}
 		return true
 	})
 	return found
 }
 
-// It reads all that a node runs: the services, the leader's tasks and the console.
-func TestNothingGoesAroundAct(t *testing.T) {
+// This test scans all the code that a node runs: the services, the leader's tasks and the console.
+func TestNodeCodeDoesNotBypassAct(t *testing.T) {
 	t.Parallel()
-	slip := "package p; func f() { s.Update(ctx, what, decide); s.Record(ctx, kind, by, nil); s.Store.Commit(t.Ctx, c) }"
-	if found := findWaysAround(t, "slip.go", []byte(slip)); len(found) != 3 {
-		t.Fatalf("of three slips, these are found: %q", found)
+	sample := "package p; func f() { s.Update(ctx, what, decide); s.Record(ctx, kind, by, nil); s.Store.Commit(t.Ctx, c) }"
+	if found := findBypassCalls(t, "slip.go", []byte(sample)); len(found) != 3 {
+		t.Fatalf("bypass calls found in the sample = %q, want 3", found)
 	}
+
 	node := os.DirFS("../../node")
 	err := fs.WalkDir(node, ".", func(name string, _ fs.DirEntry, err error) error {
 		if err != nil || !strings.HasSuffix(name, ".go") || strings.HasSuffix(name, "_test.go") ||
 			strings.HasPrefix(name, "control/txn/") {
 			return err
 		}
+
 		source, err := fs.ReadFile(node, name)
 		if err != nil {
 			return err
 		}
-		for _, way := range findWaysAround(t, name, source) {
-			t.Errorf("node/%s calls %s: use Act, so that the change is committed with its audit record", name, way)
+		for _, methodName := range findBypassCalls(t, name, source) {
+			t.Errorf("node/%s calls %s: use Act, so that the change is committed with its audit record", name, methodName)
 		}
 		return nil
 	})

@@ -10,7 +10,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// aggregator has so many sign-ins, and as many decisions.
+// aggregator is a fake aggregator with firstHand records of its own and copies records from other
+// aggregators. It reports that number of sign-ins, decisions and refusals.
 type aggregator struct{ firstHand, copies uint64 }
 
 func (a aggregator) summarize(
@@ -25,7 +26,7 @@ func (a aggregator) summarize(
 		Refusals: []*iapmeshv1.RefusalCount{{Route: "billing", Records: n}}}, nil
 }
 
-func TestEachRecordCountsOnce(t *testing.T) {
+func TestSummariesCountReplicatedRecordsOnce(t *testing.T) {
 	t.Parallel()
 	for name, aggregators := range map[string][]aggregator{
 		"no copies":                    {{7, 0}, {3, 0}},
@@ -42,23 +43,24 @@ func TestEachRecordCountsOnce(t *testing.T) {
 			}
 			answers = append(answers, answer)
 		}
+
 		if _, n := auditread.Refusals(answers); n != 10 {
 			t.Errorf("%s: %d refusals, want 10", name, n)
 		}
 		if k := auditread.TotalActivity(answers)["k"]; k.SignIns != 10 || len(k.Decisions) != 1 ||
 			k.Decisions[0].Records != 10 {
-			t.Errorf("%s: %v, want 10 of each", name, k)
+			t.Errorf("%s: key activity = %v, want 10 sign-ins and 10 decisions on one route", name, k)
 		}
 	}
 }
 
-func TestAddActivitySumsUsesOfTheKey(t *testing.T) {
+func TestAddActivitySumsKeyUsageCounters(t *testing.T) {
 	t.Parallel()
 	total := &iapmeshv1.KeyActivity{Joins: 1, JoinsRefused: 2, CallsRefused: 3}
 
 	auditread.AddActivity(total, &iapmeshv1.KeyActivity{Joins: 10, JoinsRefused: 20, CallsRefused: 30})
 
 	if total.Joins != 11 || total.JoinsRefused != 22 || total.CallsRefused != 33 {
-		t.Errorf("total = %v", total)
+		t.Errorf("total = %v, want 11 joins, 22 refused joins and 33 refused calls", total)
 	}
 }

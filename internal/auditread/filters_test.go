@@ -13,7 +13,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// oldAggregator answers any query with one record, without a filter version.
+// oldAggregator is an aggregator of an older release. It answers any query with one record that has no
+// filter version.
 type oldAggregator struct {
 	iapmeshv1.AuditServiceClient
 	grpc.ClientStream
@@ -34,7 +35,7 @@ func (a *oldAggregator) Recv() (*iapmeshv1.QueryResponse, error) {
 	return &iapmeshv1.QueryResponse{}, nil
 }
 
-func TestIgnoredFilterIsAnError(t *testing.T) {
+func TestQueryFailsIfAggregatorIgnoresFilter(t *testing.T) {
 	t.Parallel()
 	for req, supported := range map[*iapmeshv1.QueryRequest]bool{
 		{Route: "wiki"}: true, {Device: "laptops/a"}: false, {Region: "eu"}: false,
@@ -45,8 +46,10 @@ func TestIgnoredFilterIsAnError(t *testing.T) {
 			delivered = true
 			return nil
 		})
+
 		if delivered != supported || (err == nil) != supported {
-			t.Errorf("%v: delivered=%t, error %v", req, delivered, err)
+			t.Errorf("Query(%v): record delivered = %t, error = %v; want a record and no error only if the filter is supported (supported = %v)",
+				req, delivered, err, supported)
 		}
 	}
 }
@@ -63,7 +66,7 @@ func TestFilterWarnings(t *testing.T) {
 	} {
 		got := strings.Join(auditread.FilterWarnings(req, features), " ")
 		if !strings.HasPrefix(got, want) || want == "" && got != "" {
-			t.Errorf("%v: got %q, want %q", req, got, want)
+			t.Errorf("FilterWarnings(%v) = %q, want the prefix %q (empty means no warning)", req, got, want)
 		}
 	}
 }

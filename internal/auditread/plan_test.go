@@ -22,7 +22,7 @@ import (
 
 type query = iapmeshv1.QueryRequest
 
-// storedLog is an aggregator that supports the filters of a planner's lookups.
+// storedLog is a fake aggregator that supports the filters that a planner uses for its lookups.
 type storedLog struct {
 	iapmeshv1.AuditServiceClient
 	records []audit.Record
@@ -90,20 +90,20 @@ func plan(t *testing.T, p *auditread.Planner, req *query) *auditread.Plan {
 	t.Helper()
 	got, err := p.Plan(t.Context(), req)
 	if err != nil {
-		t.Fatalf("%v: %v", req, err)
+		t.Fatalf("Plan(%v): %v", req, err)
 	}
 	return got
 }
 
-// checkMessages expects no message if want is empty.
+// checkMessages checks that the messages contain want, or that there are none if want is empty.
 func checkMessages(t *testing.T, req *query, messages []string, want string) {
 	t.Helper()
 	if got := strings.Join(messages, "\n"); !strings.Contains(got, want) || want == "" && got != "" {
-		t.Errorf("%v: got %q, want %q", req, got, want)
+		t.Errorf("messages for query %v = %q, want them to contain %q (empty means none)", req, got, want)
 	}
 }
 
-func TestKeyNameCoversEveryKey(t *testing.T) {
+func TestPlanExpandsKeyNameToAllKeyIDs(t *testing.T) {
 	t.Parallel()
 	issue := audit.Record{Kind: audit.KindAdmin}.With("action", "key.issue")
 	rotation := audit.Record{Kind: audit.KindRotation}.With("action", "key.rotate")
@@ -127,13 +127,13 @@ func TestKeyNameCoversEveryKey(t *testing.T) {
 		ids := slices.Concat([]string{got.Request.ProvisioningKey}, got.Request.ProvisioningKeys,
 			got.Request.TextKeys)
 		if strings.Join(ids, " ") != want || got.Request.Text != req.Text {
-			t.Errorf("%v: got %v, want the keys %q", req, got.Request, want)
+			t.Errorf("Plan(%v): planned request = %v, want the keys %q and unchanged text", req, got.Request, want)
 		}
 		checkMessages(t, req, got.Gaps, "")
 	}
 
 	if _, err := planner.Plan(t.Context(), &query{ProvisioningKey: "typo"}); !fault.Is(err, fault.NotFound) {
-		t.Errorf("an unknown key: %v", err)
+		t.Errorf("Plan with an unknown key: got error %v, want NotFound", err)
 	}
 }
 
@@ -146,11 +146,11 @@ func TestFailedLookupIsReportedAndNotRepeated(t *testing.T) {
 	checkMessages(t, req, got.Gaps, "no longer in the keyring")
 	checkMessages(t, req, got.Unknown, "")
 	if log.queries != 1 {
-		t.Errorf("the aggregator was asked %d times", log.queries)
+		t.Errorf("queries to the unavailable aggregator = %d, want 1", log.queries)
 	}
 }
 
-func TestUnknownKindAndRegion(t *testing.T) {
+func TestPlanReportsUnknownKindOrRegion(t *testing.T) {
 	t.Parallel()
 	planner := newPlanner(&storedLog{records: []audit.Record{{Kind: audit.KindRun, Region: "eu-east"}}})
 	for req, want := range map[*query]string{
@@ -166,7 +166,7 @@ func TestUnknownKindAndRegion(t *testing.T) {
 	}
 }
 
-func TestOldAggregatorIsReported(t *testing.T) {
+func TestPlanReportsGapsOfOldAggregator(t *testing.T) {
 	t.Parallel()
 	planner := newPlanner(&storedLog{})
 	planner.Aggregators[0].Node.Features = feature.All().Of("0.6")
@@ -189,11 +189,11 @@ func TestOldAggregatorIsReported(t *testing.T) {
 	}
 
 	if got := plan(t, planner, &query{Kind: "change"}).Request.Kind; got != "admin" {
-		t.Errorf("an old aggregator is asked for the kind %q", got)
+		t.Errorf("kind requested from an old aggregator = %q, want \"admin\"", got)
 	}
 }
 
-func TestOldControlNodeIsReported(t *testing.T) {
+func TestPlanReportsGapsOfOldControlNode(t *testing.T) {
 	t.Parallel()
 	planner := newPlanner(&storedLog{})
 	planner.ControlNodes[0].Features = feature.All().Of("0.6")
@@ -210,7 +210,7 @@ func TestOldControlNodeIsReported(t *testing.T) {
 	}
 }
 
-func TestPeriodBeforeUpgradeIsReported(t *testing.T) {
+func TestPlanReportsGapForPeriodBeforeUpgrade(t *testing.T) {
 	t.Parallel()
 	run := func(n int) audit.Record { return audit.Record{Kind: audit.KindRun, Time: day(n)} }
 	planner := newPlanner(&storedLog{records: []audit.Record{
@@ -230,7 +230,7 @@ func TestPeriodBeforeUpgradeIsReported(t *testing.T) {
 	}
 }
 
-func TestGapBeforeTheOldestRecordOfALimitedAnswerIsDropped(t *testing.T) {
+func TestGapsSinceOmitsGapsThatEndedEarlier(t *testing.T) {
 	t.Parallel()
 	planner := newPlanner(&storedLog{records: []audit.Record{{Kind: audit.KindRun, Time: day(1)},
 		audit.Record{Kind: audit.KindRun, Time: day(3)}.With("version", "v0.7.0")}})

@@ -57,7 +57,7 @@ func everyAction() (all []audit.Record) {
 	return all
 }
 
-func TestEveryKindActionAndEventHasASentence(t *testing.T) {
+func TestEveryKindActionAndEventHasSummary(t *testing.T) {
 	t.Parallel()
 	records := everyAction()
 	for _, name := range auditnames.Kinds("../..") {
@@ -69,7 +69,7 @@ func TestEveryKindActionAndEventHasASentence(t *testing.T) {
 
 	events := auditnames.Events("../..")
 	if len(events) == 0 {
-		t.Fatal("no event was found in the product")
+		t.Fatal("found no event names in the source, want at least one")
 	}
 	for _, name := range events {
 		records = append(records, event(name))
@@ -81,16 +81,16 @@ func TestEveryKindActionAndEventHasASentence(t *testing.T) {
 
 		for _, fallback := range []string{"Recorded the action", "Recorded the event", "A record of an unknown"} {
 			if strings.HasPrefix(got, fallback) {
-				t.Errorf("%s has no sentence: %q", name, got)
+				t.Errorf("summary of %s = %q, want a specific sentence instead of the fallback", name, got)
 			}
 		}
 		if got == "" || strings.Join(strings.Fields(got), " ") != got || unicode.IsLower(rune(got[0])) {
-			t.Errorf("%s without details is %q, want a whole sentence", name, got)
+			t.Errorf("summary of %s without details = %q, want a whole sentence", name, got)
 		}
 	}
 }
 
-func TestRefusedOrFailedActionIsAnAttempt(t *testing.T) {
+func TestRefusedOrFailedActionIsSummarizedAsAttempt(t *testing.T) {
 	t.Parallel()
 	records := append(everyAction(), change("from.the-future"), audit.Record{Kind: audit.KindSignIn},
 		audit.Record{Kind: audit.KindSignOut})
@@ -102,13 +102,13 @@ func TestRefusedOrFailedActionIsAnAttempt(t *testing.T) {
 
 		for _, attempt := range []audit.Record{denied, failed} {
 			if got := auditsummary.Of(&attempt, testNames()); !strings.HasPrefix(got, "Tried ") {
-				t.Errorf("%+v is %q, want an attempt", attempt, got)
+				t.Errorf("summary of %+v = %q, want the prefix \"Tried \"", attempt, got)
 			}
 		}
 	}
 }
 
-func TestSentences(t *testing.T) {
+func TestOfSummarizesRecords(t *testing.T) {
 	t.Parallel()
 	join := audit.Record{Kind: audit.KindJoin}
 	signIn := audit.Record{Kind: audit.KindSignIn}
@@ -184,7 +184,7 @@ func TestSentences(t *testing.T) {
 		{"A forged record: it names another node", with(audit.Record{Kind: audit.KindForged},
 			"action=revoke.user", "block=yes", "doubt=it names another node")},
 
-		// A user's text is neither interpreted nor able to control a terminal.
+		// User-supplied text is not interpreted, and cannot send control sequences to a terminal.
 		{`Removed node px-1: <b>n1</b> 1h0m0s %s\n\x1b[2J\u202e`,
 			change("node.remove", "node=n1", "reason=<b>n1</b> 1h0m0s %s\n\x1b[2J\u202e")},
 		{"Removed a node: " + strings.Repeat("x", 200) + "…",
@@ -193,7 +193,7 @@ func TestSentences(t *testing.T) {
 
 	for _, test := range tests {
 		if got := auditsummary.Of(&test.record, testNames()); got != test.want {
-			t.Errorf("got  %q\nwant %q", got, test.want)
+			t.Errorf("summary:\ngot  %q\nwant %q", got, test.want)
 		}
 	}
 }

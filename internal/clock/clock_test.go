@@ -13,7 +13,7 @@ import (
 
 const day = 24 * time.Hour
 
-// machine has a Clock that is read after each event, as that of a node is.
+// machine simulates a host whose Clock is read after each event, as a node's clock is.
 type machine struct {
 	*clock.Clock
 	t    *testing.T
@@ -29,12 +29,13 @@ func newMachine(t *testing.T) *machine {
 func (m *machine) run(d time.Duration)  { m.wall.Run(d); m.Read() }
 func (m *machine) jump(d time.Duration) { m.wall.Jump(d); m.Read() }
 
-// restart stops the process, and starts it when the wall clock shows so much more.
+// restart simulates stopping the process, and starting it again after the wall clock has moved by later.
 func (m *machine) restart(later time.Duration) {
 	m.t.Helper()
 	ctx, stop := context.WithCancel(m.t.Context())
 	stop()
 	m.Run(ctx, m.file, func(err error) { m.t.Error(err) })
+
 	m.wall.Jump(later)
 	m.Clock = clock.New(m.wall.Now)
 	if err := m.Load(m.file, m.wall.Now()); err != nil {
@@ -42,7 +43,7 @@ func (m *machine) restart(later time.Duration) {
 	}
 }
 
-func TestJumpsWaitForRunningTime(t *testing.T) {
+func TestJumpIsConfirmedOnlyAfterHoldTime(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		events     func(*machine)
@@ -72,12 +73,12 @@ func TestJumpsWaitForRunningTime(t *testing.T) {
 		r := m.Read()
 		if r.Jump() != tc.jump || r.Left != tc.left || !r.Confirmed.Equal(r.Now.Add(-max(tc.jump, 0))) ||
 			!r.Latest.Equal(r.Now.Add(-min(tc.jump, 0))) {
-			t.Errorf("%s: %+v, want a jump of %s with %s left", name, r, tc.jump, tc.left)
+			t.Errorf("%s: reading = %+v, want a jump of %s with %s left", name, r, tc.jump, tc.left)
 		}
 	}
 }
 
-func TestAMachineThatRunsAnHourADayKeepsUp(t *testing.T) {
+func TestConfirmedTimeKeepsUpWithOneHourOfDailyUptime(t *testing.T) {
 	t.Parallel()
 	for name, night := range map[string]func(*machine, time.Duration){
 		"sleeps": (*machine).jump, "is off": (*machine).restart,
@@ -88,53 +89,60 @@ func TestAMachineThatRunsAnHourADayKeepsUp(t *testing.T) {
 			m.run(time.Hour)
 		}
 		if got, want := m.Read().Jump(), 5*23*time.Hour; got != want {
-			t.Errorf("it %s: the confirmed time is %s behind, want the last five nights", name, got)
+			t.Errorf("machine that %s at night: confirmed time is %s behind, want %v (the last five nights)", name, got, want)
 		}
 	}
 }
 
-func TestManyJumpsAreMergedAndConfirmedLate(t *testing.T) {
+func TestManyJumpsAreMergedWithoutEarlyConfirmation(t *testing.T) {
 	t.Parallel()
 	m := newMachine(t)
 	for range 1000 {
 		m.jump(time.Hour)
 		m.run(time.Second)
 	}
+
 	m.restart(0)
 	if info, err := os.Stat(m.file); err != nil || info.Size() > 16<<10 {
-		t.Errorf("the file: %v, %v", info, err)
+		t.Errorf("Stat of the clock file = %v, %v; want a file of at most 16 KiB", info, err)
 	}
+
 	m.run(clock.Hold - 2*time.Second)
 	if m.Read().Jump() == 0 {
-		t.Error("the last jump is confirmed early")
+		t.Error("Jump = 0 one second before the hold time ends, want the last jump still unconfirmed")
 	}
+
 	m.run(time.Second)
 	if jump := m.Read().Jump(); jump != 0 {
-		t.Errorf("%s are not confirmed", jump)
+		t.Errorf("unconfirmed jump after the hold time = %s, want 0", jump)
 	}
 }
 
-func TestOnlyTimesOfARetractedJumpAreMisdated(t *testing.T) {
+func TestMisdatedMatchesOnlyTimesWithinRetractedJump(t *testing.T) {
 	t.Parallel()
 	m := newMachine(t)
 	right := m.Read().Now
+
 	m.jump(-day)
 	if r := m.Read(); r.Retracted() || r.Misdated(right) {
-		t.Error("a clock that was set back takes the right time for wrong")
+		t.Error("after a backward jump, Retracted or Misdated(correct time) = true, want both false")
 	}
+
 	m.jump(2 * day)
 	wrong := m.Read().Now
 	m.restart(-day)
 	if r := m.Read(); !r.Retracted() || !r.Misdated(wrong) || r.Misdated(right) || r.Misdated(wrong.Add(day)) {
-		t.Errorf("after the jump: %+v", r)
+		t.Errorf("reading after the forward jump was undone = %+v, want it retracted, and only the time read during the jump misdated",
+			r)
 	}
+
 	m.run(day)
 	if m.Read().Retracted() {
-		t.Error("the time of the jump has come, and still counts as wrong")
+		t.Error("Retracted = true after real time has caught up with the jump, want false")
 	}
 }
 
-func TestAClockWithoutItsFileBeginsAtTheGivenTime(t *testing.T) {
+func TestLoadUsesGivenTimeIfFileIsMissingOrInvalid(t *testing.T) {
 	t.Parallel()
 	for _, content := range []string{"", "{", "{}"} {
 		m := newMachine(t)
@@ -143,17 +151,18 @@ func TestAClockWithoutItsFileBeginsAtTheGivenTime(t *testing.T) {
 		}
 		err := m.Load(m.file, m.wall.Now().Add(-day))
 		if (err == nil) != (content == "") || m.Read().Jump() != day {
-			t.Errorf("%q: a jump of %s, %v", content, m.Read().Jump(), err)
+			t.Errorf("Load with file content %q: jump = %s, error = %v; want a jump of one day, and an error only for an invalid file",
+				content, m.Read().Jump(), err)
 		}
 	}
 }
 
-func TestElapsedCountsSleepAndIgnoresAJumpBack(t *testing.T) {
+func TestElapsedCountsSleepAndIgnoresBackwardJump(t *testing.T) {
 	t.Parallel()
 	from := time.Now()
 	for jump, want := range map[time.Duration]time.Duration{day: day + time.Second, -day: time.Second} {
 		if got := clock.Elapsed(from, clocktest.Jump(from.Add(time.Second), jump)); got != want {
-			t.Errorf("a jump of %s: %s, want %s", jump, got, want)
+			t.Errorf("Elapsed across a jump of %s = %s, want %s", jump, got, want)
 		}
 	}
 }

@@ -15,7 +15,7 @@ import (
 
 // Reverse is tested against a real leader, in node/control.
 
-func TestLeaderWithoutTheServiceIsReportedAsOutdated(t *testing.T) {
+func TestLeaderWithoutHistoryServiceReturnsErrUnsupported(t *testing.T) {
 	t.Parallel()
 	listener, server := must.Get(net.Listen("tcp", "127.0.0.1:0")), grpc.NewServer()
 	go func() { _ = server.Serve(listener) }()
@@ -28,10 +28,11 @@ func TestLeaderWithoutTheServiceIsReportedAsOutdated(t *testing.T) {
 
 	_, err := confighistory.List(leader, t.Context(), &iapmeshv1.ListConfigChangesRequest{}, patient)
 	if !errors.Is(err, confighistory.ErrUnsupported) {
-		t.Errorf("List: %v", err)
+		t.Errorf("List: got error %v, want ErrUnsupported", err)
 	}
+
 	_, err = confighistory.Get(leader, t.Context(), &iapmeshv1.GetConfigChangeRequest{}, patient)
 	if !errors.Is(err, confighistory.ErrUnsupported) {
-		t.Errorf("Get: %v", err)
+		t.Errorf("Get: got error %v, want ErrUnsupported", err)
 	}
 }

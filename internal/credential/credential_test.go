@@ -11,7 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/credential"
 )
 
-func TestCredentialsOfSystemd(t *testing.T) {
+func TestReadAcceptsGroupReadableFilesOnlyFromSystemd(t *testing.T) {
 	systemd, other := t.TempDir(), t.TempDir()
 	t.Setenv("CREDENTIALS_DIRECTORY", systemd)
 	write := func(dir, name string, mode fs.FileMode) string {
@@ -27,10 +27,12 @@ func TestCredentialsOfSystemd(t *testing.T) {
 		}
 		return filepath.Join(dir, name)
 	}
+
 	write(systemd, "owned", 0o400)
 	write(systemd, "public", 0o444)
 	acl, outside := write(systemd, "acl", 0o440), write(other, "group", 0o440)
 	link(outside, systemd, "outside")
+
 	for name, tc := range map[string]struct {
 		c       credential.Credential
 		private bool
@@ -46,12 +48,14 @@ func TestCredentialsOfSystemd(t *testing.T) {
 		got, err := tc.c.Read()
 		if tc.private && (err != nil || got != "s3cret") ||
 			!tc.private && (err == nil || !strings.Contains(err.Error(), "other users can read it")) {
-			t.Errorf("%s: %q, %v", name, got, err)
+			t.Errorf("%s: Read = %q, %v; want the secret if the file is private (private = %v), and otherwise an error that other users can read it",
+				name, got, err, tc.private)
 		}
 	}
+
 	t.Setenv("CREDENTIALS_DIRECTORY", "")
 	t.Chdir(systemd)
 	if _, err := (credential.Credential{File: "acl"}).Read(); err == nil {
-		t.Error("without systemd, a file that its group can read was accepted")
+		t.Error("Read of a group-readable file without systemd succeeded, want an error")
 	}
 }

@@ -16,9 +16,9 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// site serves h for echo.localhost and auth.localhost over TLS on n ports, and returns a configuration that
-// trusts it.
-func site(t *testing.T, h http.Handler, n int) (dev.Config, []string) {
+// startTLSServers serves h over TLS for echo.localhost and auth.localhost on n ports. It returns a client
+// configuration that trusts the servers, and the ports.
+func startTLSServers(t *testing.T, h http.Handler, n int) (dev.Config, []string) {
 	t.Helper()
 	authority, err := ca.Open(t.TempDir())
 	if err != nil {
@@ -28,6 +28,7 @@ func site(t *testing.T, h http.Handler, n int) (dev.Config, []string) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	var ports []string
 	for range n {
 		s := httptest.NewUnstartedServer(h)
@@ -41,13 +42,15 @@ func site(t *testing.T, h http.Handler, n int) (dev.Config, []string) {
 		}
 		ports = append(ports, port)
 	}
+
 	return dev.Config{CA: authority.Pool()}, ports
 }
 
-func TestClientFindsLocalhostNames(t *testing.T) {
+func TestClientResolvesLocalhostNames(t *testing.T) {
 	t.Parallel()
-	config, ports := site(t,
+	config, ports := startTLSServers(t,
 		http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { fmt.Fprint(w, r.Host, " ", r.Proto) }), 1)
+
 	for _, test := range []struct {
 		name, host, want string
 		config           func(*dev.Config)
@@ -64,27 +67,29 @@ func TestClientFindsLocalhostNames(t *testing.T) {
 		test.config(&c)
 		client := dev.Client(c)
 		answer, err := client.Get("https://" + test.host + ":" + ports[0] + "/")
+
 		if test.want == "" {
 			if err == nil {
 				answer.Body.Close()
-				t.Errorf("%s: reached", test.name)
+				t.Errorf("%s: the request succeeded, want an error", test.name)
 			}
 			continue
 		}
 		if err != nil {
-			t.Errorf("%s: %v", test.name, err)
+			t.Errorf("%s: Get: %v", test.name, err)
 			continue
 		}
+
 		body, err := io.ReadAll(answer.Body)
 		answer.Body.Close()
 		client.CloseIdleConnections()
 		if want := fmt.Sprintf(test.want, ports[0]); err != nil || string(body) != want {
-			t.Errorf("%s: %q, error %v, want %q", test.name, body, err, want)
+			t.Errorf("%s: body = %q (error: %v), want %q", test.name, body, err, want)
 		}
 	}
 }
 
-func TestCookiesFollowABrowsersRules(t *testing.T) {
+func TestJarFollowsBrowserCookieRules(t *testing.T) {
 	t.Parallel()
 	parse := func(s string) *url.URL {
 		u, err := url.Parse(s)
@@ -100,6 +105,7 @@ func TestCookiesFollowABrowsersRules(t *testing.T) {
 		change(&c)
 		return c
 	}
+
 	for _, test := range []struct {
 		name   string
 		cookie http.Cookie
@@ -138,20 +144,21 @@ func TestCookiesFollowABrowsersRules(t *testing.T) {
 		jar := dev.NewJar()
 		jar.SetCookies(parse(test.set), []*http.Cookie{&test.cookie})
 		if got := len(jar.Cookies(parse(test.get))) == 1; got != test.kept {
-			t.Errorf("%s: sent %v, want %v", test.name, got, test.kept)
+			t.Errorf("%s: cookie sent = %v, want %v", test.name, got, test.kept)
 		}
 	}
 }
 
-func TestBrowserKeepsItsCookieOnEveryPort(t *testing.T) {
+func TestBrowserSendsCookieToAllPortsOfHost(t *testing.T) {
 	t.Parallel()
-	config, ports := site(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+	config, ports := startTLSServers(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if c, err := r.Cookie("__Host-s"); err == nil {
 			fmt.Fprint(w, c.Value)
 			return
 		}
 		http.SetCookie(w, &http.Cookie{Name: "__Host-s", Value: "mine", Path: "/", Secure: true})
 	}), 2)
+
 	browser := dev.NewBrowser(config)
 	for i, port := range []string{ports[0], ports[1], ports[0]} {
 		page, err := browser.Get(t.Context(), "https://echo.localhost:"+port+"/")
@@ -160,21 +167,23 @@ func TestBrowserKeepsItsCookieOnEveryPort(t *testing.T) {
 		}
 		body, err := io.ReadAll(page.Body)
 		if err != nil || (string(body) == "mine") != (i > 0) {
-			t.Errorf("visit %d: %q, error %v", i, body, err)
+			t.Errorf("visit %d: body = %q (error: %v), want the cookie value \"mine\" on every visit but the first",
+				i, body, err)
 		}
 	}
+
 	if c, ok := browser.Cookie("https://echo.localhost:1/", "__Host-s"); !ok || c.Value != "mine" {
-		t.Errorf("cookie %v", c)
+		t.Errorf("Cookie for another port of the host = %v, want the value \"mine\"", c)
 	}
 	if _, ok := browser.Cookie("https://auth.localhost:1/", "__Host-s"); ok {
-		t.Error("another host has the cookie too")
+		t.Error("auth.localhost has the cookie of echo.localhost, want it limited to one host")
 	}
 	browser.Client.CloseIdleConnections()
 }
 
-func TestBrowserBehavesAsOne(t *testing.T) {
+func TestBrowserFollowsRedirectsAndSubmitsForms(t *testing.T) {
 	t.Parallel()
-	config, ports := site(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+	config, ports := startTLSServers(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		h := r.Header
 		w.Header().Set("Content-Type", "text/html")
 		switch r.URL.Path {
@@ -199,7 +208,7 @@ func TestBrowserBehavesAsOne(t *testing.T) {
 
 	_, err := browser.Get(t.Context(), origin+"/loop")
 	if !fault.Is(err, fault.Conflict) || strings.Contains(err.Error(), "secret") {
-		t.Errorf("a loop of redirects: %v", err)
+		t.Errorf("Get of a redirect loop: got error %v, want Conflict without the query's secret", err)
 	}
 
 	page, err := browser.Get(t.Context(), origin+"/form")
@@ -208,8 +217,9 @@ func TestBrowserBehavesAsOne(t *testing.T) {
 	}
 	forms, err := dev.Forms(page)
 	if err != nil || len(forms) != 1 || forms[0].Alert != "Mind the gap" || !forms[0].Password {
-		t.Fatalf("forms %+v, error %v", forms, err)
+		t.Fatalf("Forms = %+v, %v; want one password form with the alert \"Mind the gap\"", forms, err)
 	}
+
 	page, err = browser.SignIn(t.Context(), origin+"/form", "ana", "p w")
 	if err != nil {
 		t.Fatal(err)
@@ -217,10 +227,12 @@ func TestBrowserBehavesAsOne(t *testing.T) {
 	want := url.Values{"t": {"a&b"}, "username": {"ana"}, "password": {"p w"}, "origin": {origin},
 		"site": {"same-origin"}, "x": {"1"}}
 	if got := page.Request.URL.Query(); page.Request.URL.Path != "/end" || got.Encode() != want.Encode() {
-		t.Errorf("arrived at %s, want %s", page.Request.URL, want.Encode())
+		t.Errorf("URL after submitting the form = %s, want /end with the query %s", page.Request.URL, want.Encode())
 	}
+
 	body, err := io.ReadAll(page.Body)
 	if err != nil || string(body) != "||cross-site|GET" {
-		t.Errorf("after the redirect the other host saw %q, error %v", body, err)
+		t.Errorf("Origin, Referer, Sec-Fetch-Site and method after the cross-site redirect = %q (error: %v), want \"||cross-site|GET\"",
+			body, err)
 	}
 }

@@ -8,14 +8,15 @@ import (
 	"github.com/iapmesh/iapmesh/internal/feature"
 )
 
-// The cases lie on both sides of what the program of 0.2 accepts.
-func TestLongListsAreWhat02Refuses(t *testing.T) {
+// The cases lie just below and just above the size limits of release 0.2.
+func TestLongListsFeatureMatchesRelease02Limits(t *testing.T) {
 	t.Parallel()
 	rule := func(key string, n int, email, more string) string {
 		return `{"` + key + `":[{},{"emails":[` + strings.Repeat(`"`+email+`",`, n-1) + `"` + email + `"]` + more + `}]}`
 	}
-	const long = "first.middlename@example.com" // with 4 more bytes, 32
+	const long = "first.middlename@example.com" // 32 bytes, including 4 bytes of overhead
 	padded := func(size int) string { return `{"title":"` + strings.Repeat("x", size-12) + `"}` }
+
 	for name, c := range map[string]struct {
 		spec string
 		want bool
@@ -31,7 +32,7 @@ func TestLongListsAreWhat02Refuses(t *testing.T) {
 		"a larger route":         {padded(256<<10 + 1), true},
 	} {
 		if got := slices.Contains(feature.All().OfResource("Route", []byte(c.spec)), "long-lists"); got != c.want {
-			t.Errorf("%s: uses the feature: %v", name, got)
+			t.Errorf("%s: uses the long-lists feature = %v, want %v", name, got, c.want)
 		}
 	}
 }

@@ -10,15 +10,16 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 )
 
-// With an ACL or on a network share, the node can use files whose owner and mode say otherwise.
-func TestKernelOverrulesModes(t *testing.T) {
+// With an ACL or on a network share, a node may be able to use files even though their owner and mode deny
+// it.
+func TestKernelAccessCheckOverridesFileModes(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	must.Do(t, os.WriteFile(filepath.Join(dir, "node.json"), nil, 0o600))
 
 	user := User{UID: os.Geteuid() + 54321}
 	if user.CheckDataDir(dir) == nil {
-		t.Fatal("the modes allow it")
+		t.Fatal("CheckDataDir without the kernel check succeeded, want the file modes to deny access")
 	}
 
 	user.kernelAllows = kernelAllows

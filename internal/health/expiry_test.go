@@ -16,11 +16,11 @@ const day = 24 * time.Hour
 func wantWarning(t *testing.T, name string, got []*iapmeshv1.Warning, want string) {
 	t.Helper()
 	if want == "" && len(got) > 0 || want != "" && (len(got) != 1 || !strings.Contains(got[0].Text+got[0].Command, want)) {
-		t.Errorf("%s: %v, want %q", name, got, want)
+		t.Errorf("%s: warnings = %v, want one that contains %q (empty means none)", name, got, want)
 	}
 }
 
-func TestWhichJoinKeysWarn(t *testing.T) {
+func TestJoinKeyWarningsReportExpiringKeysInUse(t *testing.T) {
 	t.Parallel()
 	now := time.Now()
 	for name, tc := range map[string]struct {
@@ -48,16 +48,19 @@ func TestWhichJoinKeysWarn(t *testing.T) {
 			ExpiresAt: now.Add(24 * day)}
 		n := &keyring.Node{ID: "n", Name: "px-1", State: keyring.NodeActive, ProvisioningKey: k.ID, BoundKey: k.ID}
 		tc.change(k, n)
+
 		s := keyring.NewSnapshot(revision.Revision{}, keyring.Contents{Keys: map[string]*keyring.Key{k.ID: k},
 			Nodes: map[string]*keyring.Node{n.ID: n}})
+
 		wantWarning(t, name, health.JoinKeyWarnings(s, now), tc.want)
 	}
 }
 
-func TestOnlyTheLastOwnerWarns(t *testing.T) {
+func TestOwnerWarningsReportOnlyLastOwnerExpiring(t *testing.T) {
 	t.Parallel()
 	now := time.Now()
 	late := now.Add(80 * day)
+
 	for name, tc := range map[string]struct {
 		left  time.Duration
 		other keyring.Admin

@@ -12,18 +12,19 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestEachWarningSaysWhatItMeansAndWhatToDo(t *testing.T) {
+func TestEveryWarningKindHasAdvice(t *testing.T) {
 	t.Parallel()
 	for number, name := range iapmeshv1.WarningKind_name {
 		a := health.AdviceFor(iapmeshv1.WarningKind(number))
 		if number != 0 && (a.Title == "" || a.Meaning == "" || a.Do == "") {
-			t.Errorf("%s: give it a row in advice.go", name)
+			t.Errorf("warning kind %s lacks a title, meaning or remedy: add a row in advice.go", name)
 		}
 	}
 }
 
-// statusOf has a proxy in eu for each letter. w: works, s: silent, j: has just joined, e: expired,
-// q: quarantined, l: left, u: out of reach. c is a control node that works.
+// statusOf returns a status with one node in region eu for each letter. The proxies are w (working), s
+// (silent), j (just joined), e (expired), q (quarantined), l (left) and u (unreachable). c is a working
+// control node.
 func statusOf(nodes string) *iapmeshv1.Status {
 	now := time.Now()
 	status := &iapmeshv1.Status{At: timestamppb.New(now)}
@@ -55,7 +56,7 @@ func kinds(s *iapmeshv1.Status) (out []string) {
 	return out
 }
 
-func TestOutages(t *testing.T) {
+func TestAddOutagesWarnsAboutDownNodesAndRegions(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		nodes     string
@@ -75,31 +76,35 @@ func TestOutages(t *testing.T) {
 		status := statusOf(tc.nodes)
 		health.AddOutages(status, tc.newLeader)
 		if diff := cmp.Diff(tc.want, kinds(status)); diff != "" {
-			t.Errorf("%s:\n%s", name, diff)
+			t.Errorf("%s: warnings (-want +got):\n%s", name, diff)
 		}
 	}
 }
 
-func TestOnlyTheStatusOfAnOldLeaderIsCompleted(t *testing.T) {
+func TestCompleteAddsWarningsOnlyForOldLeader(t *testing.T) {
 	t.Parallel()
 	old, present := statusOf("ws"), statusOf("ws")
 	old.Engine = &iapmeshv1.EngineStatus{Name: "etcd", Problems: []string{"a member does not answer"}}
 	present.Compatibility = &iapmeshv1.Compatibility{}
+
 	health.Complete(old)
 	health.Complete(present)
+
 	if !cmp.Equal(kinds(old), []string{"node_down 1", "etcd "}) || len(present.Warnings) > 0 {
-		t.Errorf("of 0.2: %q, of a later one: %q", kinds(old), kinds(present))
+		t.Errorf("warnings for a 0.2 leader = %q, for a later leader = %q; want node_down and etcd for the first, and none for the second",
+			kinds(old), kinds(present))
 	}
 }
 
-func TestUpstreamsSurviveAReport(t *testing.T) {
+func TestUpstreamsRoundTripThroughBytes(t *testing.T) {
 	t.Parallel()
 	sent := health.Upstreams{}
 	sent.Add("shop", "http://a")
 	sent.Add("wiki", "http://b")
-	got := health.Upstreams{}.Merge(append(sent.Bytes(), 1, 2, 3)) // a node may send any length
+
+	got := health.Upstreams{}.Merge(append(sent.Bytes(), 1, 2, 3)) // trailing bytes, because a node may send any length
 	if len(got) != 2 || !got.Has("shop", "http://a") || !got.Has("wiki", "http://b") ||
 		got.Has("shop", "http://b") {
-		t.Errorf("%v", got)
+		t.Errorf("merged upstreams = %v, want exactly shop at http://a and wiki at http://b", got)
 	}
 }

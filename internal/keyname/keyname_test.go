@@ -13,6 +13,7 @@ func TestResumeUndoesSuspend(t *testing.T) {
 	t.Parallel()
 	now := time.Unix(1_700_000_000, 0)
 	past, future := now.Add(-time.Hour), now.Add(time.Hour)
+
 	for name, tc := range map[string]struct {
 		key  keyring.Key
 		want bool
@@ -29,12 +30,13 @@ func TestResumeUndoesSuspend(t *testing.T) {
 		suspended, err := keyname.Suspend(tc.key, "", now)
 		resumed, _ := keyring.ResumeKey(suspended, nil, now)
 		if (err == nil) != tc.want || resumed.State != tc.key.State {
-			t.Errorf("%s: suspend: %v; afterwards %s", name, err, resumed.State)
+			t.Errorf("%s: Suspend error = %v, state after resuming = %s; want success = %v and the original state",
+				name, err, resumed.State, tc.want)
 		}
 	}
 }
 
-func TestMissedNamesKeysThatAnOlderLeaderLeftUsable(t *testing.T) {
+func TestMissedReportsKeysLeftUsableByOlderLeader(t *testing.T) {
 	t.Parallel()
 	now := time.Unix(1_700_000_000, 0)
 	all := map[string]*keyring.Key{
@@ -42,16 +44,17 @@ func TestMissedNamesKeysThatAnOlderLeaderLeftUsable(t *testing.T) {
 		"k1": {ID: "k1", Name: "edge", State: keyring.KeyRetiring, Successor: "k2", GraceUntil: now.Add(time.Hour)},
 		"k2": {ID: "k2", Name: "edge", State: keyring.KeyRevoked, Predecessor: "k1", CreatedAt: now},
 	}
+
 	covered, err := keyname.Covered(all, "edge", now)
 	if err != nil || len(covered) != 2 || covered[0].ID != "k2" {
-		t.Fatalf("covered: %v, %v", covered, err)
+		t.Fatalf("Covered = %v, %v; want 2 keys, starting with k2", covered, err)
 	}
 
 	err = keyname.Missed(covered, "k2", keyring.KeyRevoked, now)
 	if err == nil || !strings.HasSuffix(err.Error(), "by id: k1") {
-		t.Errorf("within the grace period: %v", err)
+		t.Errorf("Missed within the grace period: got error %v, want one that names k1", err)
 	}
 	if err := keyname.Missed(covered, "k2", keyring.KeyRevoked, now.Add(2*time.Hour)); err != nil {
-		t.Errorf("after the grace period: %v", err)
+		t.Errorf("Missed after the grace period: got error %v, want none", err)
 	}
 }

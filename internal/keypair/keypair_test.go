@@ -14,18 +14,20 @@ import (
 	"github.com/iapmesh/iapmesh/internal/keypair"
 )
 
-// expired returns a certificate of 2020, and its key.
+// expired returns a certificate that expired in 2020, and its key, both as PEM.
 func expired(t *testing.T) (cert, key string) {
 	t.Helper()
 	public, private, err := ed25519.GenerateKey(nil)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	template := &x509.Certificate{NotAfter: time.Date(2020, 1, 1, 0, 0, 0, 0, time.UTC)}
 	der, err := x509.CreateCertificate(rand.Reader, template, template, public, private)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	pkcs8, err := x509.MarshalPKCS8PrivateKey(private)
 	if err != nil {
 		t.Fatal(err)
@@ -34,10 +36,11 @@ func expired(t *testing.T) (cert, key string) {
 		string(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: pkcs8}))
 }
 
-func TestLoadNamesTheFileAndTheCause(t *testing.T) {
+func TestLoadErrorsNameFileAndCause(t *testing.T) {
 	t.Parallel()
 	cert, key := expired(t)
 	other, _ := expired(t)
+
 	for _, c := range []struct{ cert, key, says string }{
 		{"\ufeff" + cert + other, key, "it expired at 2020-01-01"},
 		{other + cert, key, "tls.crt: the order is wrong"},
@@ -56,14 +59,15 @@ func TestLoadNamesTheFileAndTheCause(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		var said string
+
+		var problem string
 		if pair, err := keypair.Load(certFile, keyFile); err != nil {
-			said = err.Error()
+			problem = err.Error()
 		} else {
-			said = pair.Problem(time.Now()) + pair.Problem(pair.Leaf.NotAfter)
+			problem = pair.Problem(time.Now()) + pair.Problem(pair.Leaf.NotAfter)
 		}
-		if !strings.Contains(said, c.says) {
-			t.Errorf("got %q, want %q", said, c.says)
+		if !strings.Contains(problem, c.says) {
+			t.Errorf("reported problem = %q, want it to contain %q", problem, c.says)
 		}
 	}
 }

@@ -21,7 +21,7 @@ func procFiles(cgroup, mounts string) fstest.MapFS {
 	}
 }
 
-func TestLowestLinuxLimit(t *testing.T) {
+func TestLinuxMemoryUsesLowestLimit(t *testing.T) {
 	t.Parallel()
 	const v1, v2, physical = "4:cpu,memory:/pods/a\n0::/\n", "0::/pods/a\n", 100 << 10
 	for name, c := range map[string]struct {
@@ -44,8 +44,9 @@ func TestLowestLinuxLimit(t *testing.T) {
 		root := procFiles(c.cgroup, c.mounts)
 		root["cg/"+c.file] = &fstest.MapFile{Data: []byte(c.content)}
 		rlimit := func(resource int) int64 { return cmp.Or(c.rlimits[resource], Unlimited) }
+
 		if got := linuxMemory(root, rlimit, 10<<10); got != c.want {
-			t.Errorf("%s: %d, want %d", name, got, c.want)
+			t.Errorf("%s: linuxMemory = %d, want %d", name, got, c.want)
 		}
 	}
 }
@@ -57,7 +58,7 @@ func FuzzCgroupMemory(f *testing.F) {
 		root := procFiles(cgroup, mounts)
 		root["cg/memory.max"] = &fstest.MapFile{Data: []byte(limit)}
 		if got := cgroupMemory(root); got <= 0 {
-			t.Errorf("the limit is %d", got)
+			t.Errorf("cgroupMemory = %d, want a positive limit", got)
 		}
 	})
 }

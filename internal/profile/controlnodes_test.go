@@ -10,9 +10,10 @@ import (
 	"github.com/iapmesh/iapmesh/internal/profile"
 )
 
-func TestControlNodesAreLearnedOnlyFromAControlNodeThatIsUpToDate(t *testing.T) {
+func TestAddressesAreLearnedOnlyFromCurrentControlNodes(t *testing.T) {
 	t.Parallel()
 	m, named := newMesh(t), []string{"127.0.0.1:1", "127.0.0.1:2"}
+
 	for name, tc := range map[string]struct {
 		control  bool
 		revision string
@@ -32,49 +33,57 @@ func TestControlNodesAreLearnedOnlyFromAControlNodeThatIsUpToDate(t *testing.T) 
 		c := dial(t, p)
 		var learned []string
 		c.ControlNodes = func(addresses []string) { learned = addresses }
+
 		_, err := status(t.Context(), c)
 		if !tc.control {
 			err = c.CallAnyNode(t.Context(), n.address, getStatus)
 		}
+
 		if err != nil || !slices.Equal(learned, tc.want) {
-			t.Errorf("%s: learned %v, want %v; error %v", name, learned, tc.want, err)
+			t.Errorf("%s: learned addresses = %v, want %v (error: %v)", name, learned, tc.want, err)
 		}
 	}
 }
 
-func TestAnAddressThatAnswersIsNotForgotten(t *testing.T) {
+func TestLearnedAddressesKeepRespondingNode(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	n := m.serve(leads)
 	n.revoked, n.named = "1.1", []string{"127.0.0.1:1"}
 	p := m.profile(time.Now(), n.address)
 	p.Learned = p.ControlNodes
+
 	c := dial(t, p)
 	var learned []string
 	c.ControlNodes = func(addresses []string) { learned = addresses }
+
 	if _, err := status(t.Context(), c); err != nil || len(learned) != 2 || !slices.Contains(learned, n.address) {
-		t.Errorf("learned %v; error %v", learned, err)
+		t.Errorf("learned addresses = %v (error: %v), want the announced address and the address that responded",
+			learned, err)
 	}
 }
 
-func TestKeepControlNodes(t *testing.T) {
+func TestKeepControlNodesReplacesOnlyLearnedAddresses(t *testing.T) {
 	t.Parallel()
 	path := filepath.Join(t.TempDir(), "admin.json")
 	own := newMesh(t).profile(time.Now(), "balancer:1", "a:1")
 	if _, err := own.Save(path); err != nil {
 		t.Fatal(err)
 	}
+
 	keep := func(what string, named []string, want ...string) {
 		t.Helper()
 		if err := own.KeepControlNodes(path, named); err != nil {
-			t.Fatalf("%s: %v", what, err)
+			t.Fatalf("%s: KeepControlNodes: %v", what, err)
 		}
 		if p, err := profile.Load(path); err != nil || !slices.Equal(p.ControlNodes, want) {
-			t.Fatalf("%s: %+v, %v; want %v", what, p.ControlNodes, err, want)
+			t.Fatalf("%s: saved control nodes = %+v (error: %v), want %v", what, p.ControlNodes, err, want)
 		}
 	}
+
 	keep("nodes have joined", []string{"a:1", "b:1", "c:1"}, "balancer:1", "a:1", "b:1", "c:1")
 	keep("nodes were replaced", []string{"c:1", "d:1"}, "balancer:1", "c:1", "d:1")
+
 	if err := os.Chmod(path, 0o400); err != nil {
 		t.Fatal(err)
 	}

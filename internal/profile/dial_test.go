@@ -28,7 +28,7 @@ import (
 
 const trustDomain = "mesh.test"
 
-// mesh is a CA, and control nodes that answer as the test says.
+// mesh is a CA that issues profiles and starts fake control nodes with scripted responses.
 type mesh struct {
 	t         *testing.T
 	authority keyring.Authority
@@ -50,6 +50,7 @@ func (m *mesh) request() (*x509.CertificateRequest, ed25519.PrivateKey) {
 	if err != nil {
 		m.t.Fatal(err)
 	}
+
 	der, err := keyring.NewCSR(key)
 	if err != nil {
 		m.t.Fatal(err)
@@ -61,7 +62,8 @@ func (m *mesh) request() (*x509.CertificateRequest, ed25519.PrivateKey) {
 	return csr, key
 }
 
-// profile is an administrator's, issued at that time, who knows those nodes.
+// profile returns an administrator's profile that was issued at the given time and lists the given control
+// nodes.
 func (m *mesh) profile(at time.Time, nodes ...string) *profile.Profile {
 	m.t.Helper()
 	csr, key := m.request()
@@ -70,6 +72,7 @@ func (m *mesh) profile(at time.Time, nodes ...string) *profile.Profile {
 	if err != nil {
 		m.t.Fatal(err)
 	}
+
 	der, err := x509.MarshalPKCS8PrivateKey(key)
 	if err != nil {
 		m.t.Fatal(err)
@@ -82,26 +85,26 @@ func (m *mesh) profile(at time.Time, nodes ...string) *profile.Profile {
 	}
 }
 
-// node is a control node of the mesh.
+// node is a fake control node.
 type node struct {
 	iapmeshv1.UnimplementedClusterServiceServer
 	id      string
 	address string
-	revoked string   // what it says of control nodes that are trusted no more
-	named   []string // where it says that the control nodes are
+	revoked string   // trailer that lists the revoked control nodes
+	named   []string // control node addresses that it announces in a trailer
 	asked   atomic.Int32
-	anyNode atomic.Pointer[iapmeshv1.Status] // if set, its answer to requests with any_node
+	anyNode atomic.Pointer[iapmeshv1.Status] // if set, the response to requests with any_node
 	answer  func(asked int32) (leader string, err error)
 }
 
-// serve starts a node that answers GetStatus, and each WatchStatus twice, as answer says: with whom it names,
-// and its error.
+// serve starts a fake control node. For GetStatus, and for each of the two messages of WatchStatus, it
+// calls answer to get the leader's address to announce and the error to return.
 func (m *mesh) serve(answer func(asked int32) (leader string, err error)) *node {
 	m.t.Helper()
 	return m.serveAs(true, answer)
 }
 
-// serveAs is serve by the certificate of a control node, or of another.
+// serveAs is like serve, but the node has a control node's certificate only if control is true.
 func (m *mesh) serveAs(control bool, answer func(asked int32) (leader string, err error)) *node {
 	m.t.Helper()
 	csr, key := m.request()
@@ -112,16 +115,19 @@ func (m *mesh) serveAs(control bool, answer func(asked int32) (leader string, er
 	if err != nil {
 		m.t.Fatal(err)
 	}
+
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		m.t.Fatal(err)
 	}
+
 	n := &node{id: id, address: l.Addr().String(), answer: answer}
 	s := grpc.NewServer(grpc.Creds(credentials.NewTLS(&tls.Config{
 		MinVersion: tls.VersionTLS13, ClientAuth: tls.RequireAnyClientCert,
 		Certificates: []tls.Certificate{{Certificate: [][]byte{cert.Raw}, PrivateKey: key, Leaf: cert}},
 	})))
 	iapmeshv1.RegisterClusterServiceServer(s, n)
+
 	done := make(chan error, 1)
 	go func() { done <- s.Serve(l) }()
 	m.t.Cleanup(func() {
@@ -133,16 +139,16 @@ func (m *mesh) serveAs(control bool, answer func(asked int32) (leader string, er
 	return n
 }
 
-func (n *node) reply(point func(metadata.MD)) error {
+func (n *node) reply(setTrailer func(metadata.MD)) error {
 	leader, err := n.answer(n.asked.Add(1))
 	if leader != "" {
-		point(metadata.Pairs(peer.LeaderTrailer, "n-whoever "+leader))
+		setTrailer(metadata.Pairs(peer.LeaderTrailer, "n-whoever "+leader))
 	}
 	if n.revoked != "" {
-		point(metadata.Pairs(peer.RevokedTrailer, n.revoked))
+		setTrailer(metadata.Pairs(peer.RevokedTrailer, n.revoked))
 	}
 	if n.named != nil {
-		point(metadata.MD{peer.ControlNodesTrailer: n.named})
+		setTrailer(metadata.MD{peer.ControlNodesTrailer: n.named})
 	}
 	return fault.ToStatus(err)
 }
@@ -154,7 +160,7 @@ func (n *node) GetStatus(
 		return &iapmeshv1.GetStatusResponse{Status: status}, nil
 	}
 
-	// Within a call it cannot fail.
+	// SetTrailer cannot fail inside a handler.
 	if err := n.reply(func(md metadata.MD) { _ = grpc.SetTrailer(ctx, md) }); err != nil {
 		return nil, err
 	}
@@ -185,11 +191,11 @@ func follows(leader func() string) func(int32) (string, error) {
 	}
 }
 
-// closed is an address where nobody listens, nor is given a port at random.
-const closed = "127.0.0.1:1"
+// closedAddress is an address where nothing listens, and whose port is never assigned at random.
+const closedAddress = "127.0.0.1:1"
 
-// dial makes a client that is patient: a handshake that does not end within 3 s, on a machine that is busy,
-// is tried again.
+// dial returns a client with a long timeout, so that it retries a handshake that takes more than 3 s on a
+// busy machine.
 func dial(t *testing.T, p *profile.Profile) *profile.Client {
 	t.Helper()
 	c, err := p.Dial()
@@ -201,7 +207,8 @@ func dial(t *testing.T, p *profile.Profile) *profile.Client {
 	return c
 }
 
-// connected is dial for a test in which nothing is tried again: the client has reached the nodes before.
+// connected is like dial, but also connects to the given nodes in advance, for tests in which the client
+// must not retry.
 func connected(t *testing.T, p *profile.Profile, nodes ...*node) *profile.Client {
 	t.Helper()
 	c := dial(t, p)
@@ -213,7 +220,7 @@ func connected(t *testing.T, p *profile.Profile, nodes ...*node) *profile.Client
 				return err
 			})
 		if n.asked.Load() == 0 {
-			t.Fatalf("%s is not reached: %v", n.address, err)
+			t.Fatalf("cannot reach the node at %s: %v", n.address, err)
 		}
 	}
 	return c
@@ -228,12 +235,13 @@ func status(ctx context.Context, c *profile.Client) (by string, err error) {
 	return by, err
 }
 
-func TestCallFollowsTheLeaderThatTheProfileDoesNotName(t *testing.T) {
+func TestCallFollowsLeaderMissingFromProfile(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	leader := m.serve(leads)
 	follower := m.serve(follows(func() string { return leader.address }))
-	c := connected(t, m.profile(time.Now(), closed, follower.address), leader, follower)
+	c := connected(t, m.profile(time.Now(), closedAddress, follower.address), leader, follower)
+
 	before := follower.asked.Load()
 	for range 3 {
 		by, err := status(t.Context(), c)
@@ -241,8 +249,9 @@ func TestCallFollowsTheLeaderThatTheProfileDoesNotName(t *testing.T) {
 			t.Fatalf("answered by %q, %v; want the leader %s", by, err, leader.address)
 		}
 	}
+
 	if n := follower.asked.Load() - before; n != 1 {
-		t.Errorf("the follower was asked %d times: the client forgets who leads", n)
+		t.Errorf("calls to the follower = %d, want 1, because the client must remember the leader", n)
 	}
 }
 
@@ -255,14 +264,16 @@ func TestCallWaitsForAnElection(t *testing.T) {
 		}
 		return "", nil
 	})
+
 	c := dial(t, m.profile(time.Now(), n.address))
-	var said atomic.Value
-	c.Waiting = func(err error) { said.Store(err.Error()) }
+	var waitReason atomic.Value
+	c.Waiting = func(err error) { waitReason.Store(err.Error()) }
+
 	if by, err := status(t.Context(), c); err != nil || by != n.address {
-		t.Fatalf("answered by %q, %v", by, err)
+		t.Fatalf("answered by %q (error: %v), want the node after its election", by, err)
 	}
-	if text, _ := said.Load().(string); !strings.Contains(text, "an election is under way") {
-		t.Errorf("while it waited it was told %q", text)
+	if text, _ := waitReason.Load().(string); !strings.Contains(text, "an election is under way") {
+		t.Errorf("reason passed to Waiting = %q, want \"an election is under way\"", text)
 	}
 }
 
@@ -273,12 +284,13 @@ func TestCallReportsWhyThereIsNoLeader(t *testing.T) {
 	broken := newMesh(t).serve(nil) // the handshake with it fails
 	c := dial(t, m.profile(time.Now(), n.address, broken.address))
 	c.Patience = time.Nanosecond
+
 	if _, err := status(t.Context(), c); err == nil || !strings.Contains(err.Error(), "no control node leads") {
-		t.Errorf("got %v, want the answer of the node that has one", err)
+		t.Errorf("got error %v, want \"no control node leads\" from the reachable node", err)
 	}
 }
 
-func TestCallEndsThoughNodesNameEachOther(t *testing.T) {
+func TestCallGivesUpWhenNodesRedirectToEachOther(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	var a, b *node
@@ -286,56 +298,63 @@ func TestCallEndsThoughNodesNameEachOther(t *testing.T) {
 	b = m.serve(follows(func() string { return a.address }))
 	c := connected(t, m.profile(time.Now(), a.address), a, b)
 	c.Patience = time.Millisecond
+
 	if _, err := status(t.Context(), c); !fault.Is(err, fault.Unavailable) ||
 		!strings.Contains(err.Error(), "does not lead") {
-		t.Errorf("got %v", err)
+		t.Errorf("call with a redirect loop: got error %v, want Unavailable with \"does not lead\"", err)
 	}
 }
 
-func TestARefusalIsFinal(t *testing.T) {
+func TestDeniedCallIsNotRetried(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	n := m.serve(func(int32) (string, error) { return "", fault.New(fault.Denied, "not you") })
 	c := dial(t, m.profile(time.Now(), n.address))
+
 	if _, err := status(t.Context(), c); !fault.Is(err, fault.Denied) || err.Error() != "not you" {
-		t.Errorf("got %v", err)
+		t.Errorf("denied call: got error %v, want Denied with the server's message \"not you\"", err)
 	}
 	if asked := n.asked.Load(); asked != 1 {
-		t.Errorf("asked %d times", asked)
+		t.Errorf("calls to the node = %d, want 1", asked)
 	}
 }
 
-func TestANodeOfAnotherMeshIsNotBelieved(t *testing.T) {
+func TestNodeOfAnotherMeshIsNotTrusted(t *testing.T) {
 	t.Parallel()
 	m, other := newMesh(t), newMesh(t)
 	n := other.serve(leads)
-	c := dial(t, m.profile(time.Now(), n.address)) // that does not pass with time, so none is spent
+	c := dial(t, m.profile(time.Now(), n.address)) // this error is permanent, so the client does not wait
+
 	if _, err := status(t.Context(), c); !fault.Is(err, fault.Unauthenticated) ||
 		fault.CodeOf(err) != diag.ErrorServerNotTrusted {
-		t.Errorf("got %v", err)
+		t.Errorf("call to another mesh's node: got error %v, want Unauthenticated with ErrorServerNotTrusted", err)
 	}
 	if n.asked.Load() != 0 {
-		t.Error("it was asked all the same")
+		t.Error("the untrusted node received a call, want none")
 	}
 }
 
-// A proxy's certificate is of the mesh, too. Whoever holds one and stands in the way of an administrator must
-// get nothing.
-func TestOnlyControlNodesAndWhomTheyNamedAreBelieved(t *testing.T) {
+// A proxy's certificate is also signed by the mesh's CA. An attacker who holds one and intercepts an
+// administrator's connection must receive no call.
+func TestClientTrustsOnlyControlNodesAndExpectedNodeIDs(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	proxy, aggregator := m.serveAs(false, leads), m.serveAs(false, leads)
-	pointing := m.serve(follows(func() string { return proxy.address }))
+	redirecting := m.serve(follows(func() string { return proxy.address }))
+
 	c := dial(t, m.profile(time.Now(), proxy.address))
 	if _, err := status(t.Context(), c); !fault.Is(err, fault.Unauthenticated) ||
 		!strings.Contains(err.Error(), "is not a control node") {
-		t.Errorf("a proxy in a control node's place: %v", err)
+		t.Errorf("call to a proxy listed as a control node: got error %v, want Unauthenticated with \"is not a control node\"",
+			err)
 	}
-	c = connected(t, m.profile(time.Now(), pointing.address), pointing)
+
+	c = connected(t, m.profile(time.Now(), redirecting.address), redirecting)
 	c.Patience = time.Millisecond
 	if _, err := status(t.Context(), c); err == nil {
-		t.Error("a proxy was believed that a control node named as the leader")
+		t.Error("the call succeeded at a proxy that a control node named as the leader, want an error")
 	}
+
 	ask := func(node, address string) error {
 		return c.CallNode(t.Context(), node, address,
 			func(ctx context.Context, conn grpc.ClientConnInterface, opts ...grpc.CallOption) error {
@@ -345,32 +364,37 @@ func TestOnlyControlNodesAndWhomTheyNamedAreBelieved(t *testing.T) {
 			})
 	}
 	if err := ask(aggregator.id, aggregator.address); err != nil {
-		t.Errorf("an aggregator that is named: %v", err)
+		t.Errorf("CallNode to an aggregator by its ID: got error %v, want success", err)
 	}
+
 	for _, id := range []string{"", aggregator.id} {
 		if err := c.CallNode(t.Context(), id, proxy.address, getStatus); !fault.Is(err, fault.Unavailable) ||
 			fault.CodeOf(err) != diag.ErrorServerNotTrusted {
-			t.Errorf("a proxy in the place of node %q: %v", id, err)
+			t.Errorf("CallNode for node %q at a proxy's address: got error %v, want Unavailable with ErrorServerNotTrusted",
+				id, err)
 		}
 	}
 	if n := proxy.asked.Load(); n != 0 {
-		t.Errorf("the proxy was asked %d times", n)
+		t.Errorf("calls that reached the proxy = %d, want 0", n)
 	}
 }
 
-// The certificate of a control node that was revoked holds for up to a day. What the mesh last said of it
-// counts, also for the next command.
-func TestARevokedControlNodeIsNotBelieved(t *testing.T) {
+// The certificate of a revoked control node stays valid for up to a day. The client must use the latest
+// revocation list from the mesh, in later commands too.
+func TestRevokedControlNodeIsNotTrusted(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	good, stolen := m.serve(leads), m.serve(leads)
 	good.revoked = "3.20 " + stolen.id
 	p := m.profile(time.Now(), good.address)
 	c := connected(t, p, good)
+
 	if err := c.CallNode(t.Context(), "", stolen.address, getStatus); !fault.Is(err, fault.Unavailable) ||
 		!strings.Contains(err.Error(), "no longer trusts") {
-		t.Errorf("in the same command: %v", err)
+		t.Errorf("call to the revoked node in the same command: got error %v, want Unavailable with \"no longer trusts\"",
+			err)
 	}
+
 	var kept []*profile.Revoked
 	next := dial(t, p)
 	next.Revoked = func(r *profile.Revoked) { kept = append(kept, r) }
@@ -380,22 +404,28 @@ func TestARevokedControlNodeIsNotBelieved(t *testing.T) {
 		}
 	}
 	if want := []*profile.Revoked{{Revision: "3.20", Nodes: []string{stolen.id}}}; !cmp.Equal(kept, want) {
-		t.Fatalf("kept %v, want %v once", kept, want)
+		t.Fatalf("revocation lists passed to Revoked = %v, want %v once", kept, want)
 	}
+
 	p.Revoked, p.ControlNodes = kept[0], []string{stolen.address}
 	if _, err := status(t.Context(), dial(t, p)); !fault.Is(err, fault.Unauthenticated) {
-		t.Errorf("in the next command: %v", err)
+		t.Errorf("call to the revoked node in the next command: got error %v, want Unauthenticated", err)
 	}
-	behind := m.serve(leads) // it has not heard of the revocation yet
+
+	behind := m.serve(leads) // this node has not received the revocation yet
 	behind.revoked = "3.19"
 	p.ControlNodes = []string{behind.address}
 	later := connected(t, p, behind)
-	later.Revoked = func(r *profile.Revoked) { t.Errorf("an older answer counted: %v", r) }
+	later.Revoked = func(r *profile.Revoked) {
+		t.Errorf("Revoked was called with the older list %v, want that list ignored",
+			r)
+	}
 	if _, err := status(t.Context(), later); err != nil {
 		t.Fatal(err)
 	}
+
 	if n := stolen.asked.Load(); n != 0 {
-		t.Errorf("it was asked %d times", n)
+		t.Errorf("calls that reached the revoked node = %d, want 0", n)
 	}
 }
 
@@ -408,21 +438,22 @@ func TestDenialsReachRemovedControlNode(t *testing.T) {
 	c := connected(t, m.profile(time.Now(), good.address), good)
 
 	if err := c.CallAnyNode(t.Context(), removed.address, getStatus); err != nil {
-		t.Errorf("CallAnyNode: %v, want it to reach the removed node", err)
+		t.Errorf("CallAnyNode: got error %v, want it to reach the removed node", err)
 	}
 	if err := c.CallNode(t.Context(), "", removed.address, getStatus); err == nil {
 		t.Error("CallNode succeeded, want the removed node to stay untrusted")
 	}
 }
 
-func TestARevocationCountsForOpenConnections(t *testing.T) {
+func TestRevocationAppliesToOpenConnections(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	good, stolen := m.serve(leads), m.serve(leads)
 	good.revoked = "3.20 " + stolen.id
 	c := connected(t, m.profile(time.Now(), stolen.address), stolen, good)
+
 	if err := c.CallNode(t.Context(), "", stolen.address, getStatus); err == nil {
-		t.Error("the revoked node is still asked")
+		t.Error("CallNode on an open connection to the revoked node succeeded, want an error")
 	}
 }
 
@@ -431,21 +462,22 @@ func getStatus(ctx context.Context, conn grpc.ClientConnInterface, opts ...grpc.
 	return err
 }
 
-func TestTheContextEndsACall(t *testing.T) {
+func TestCanceledCallReportsLastFailure(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
-	c := dial(t, m.profile(time.Now(), closed))
+	c := dial(t, m.profile(time.Now(), closedAddress))
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	c.Patience = time.Hour
-	c.Waiting = func(error) { cancel() } // once it has been told why
-	if _, err := status(ctx, c); !fault.Is(err, fault.Unavailable) || !strings.Contains(err.Error(), closed) ||
+	c.Waiting = func(error) { cancel() } // cancel after the first failure has been reported
+
+	if _, err := status(ctx, c); !fault.Is(err, fault.Unavailable) || !strings.Contains(err.Error(), closedAddress) ||
 		!strings.Contains(err.Error(), "refused") {
-		t.Errorf("got %v, want whom was asked and what became of it", err)
+		t.Errorf("canceled call: got error %v, want Unavailable that names the address and the refused connection", err)
 	}
 }
 
-func TestAStreamGoesOnWithTheNextLeader(t *testing.T) {
+func TestStreamContinuesWithNextLeader(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	next := m.serve(leads)
@@ -455,8 +487,10 @@ func TestAStreamGoesOnWithTheNextLeader(t *testing.T) {
 		}
 		return next.address, fault.New(fault.Unavailable, "the leader was lost")
 	})
+
 	c := dial(t, m.profile(time.Now(), first.address))
 	var by []string
+
 	err := c.Call(t.Context(), func(ctx context.Context, conn grpc.ClientConnInterface,
 		opts ...grpc.CallOption) error {
 		s, err := iapmeshv1.NewClusterServiceClient(conn).WatchStatus(ctx, &iapmeshv1.WatchStatusRequest{}, opts...)
@@ -471,16 +505,18 @@ func TestAStreamGoesOnWithTheNextLeader(t *testing.T) {
 		}
 		return err
 	})
+
 	if err != nil || strings.Join(by, " ") != strings.Join([]string{first.address, next.address, next.address},
 		" ") {
-		t.Errorf("heard %v, %v", by, err)
+		t.Errorf("stream messages came from %v (error: %v), want one from the first leader and two from the next", by, err)
 	}
 }
 
-func TestDialRefuses(t *testing.T) {
+func TestDialRejectsInvalidProfiles(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	long := time.Now().Add(-keyring.AdminLife - 24*time.Hour)
+
 	for name, tc := range map[string]struct {
 		profile *profile.Profile
 		kind    fault.Kind
@@ -500,7 +536,7 @@ func TestDialRefuses(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			if _, err := tc.profile.Dial(); !fault.Is(err, tc.kind) || !strings.Contains(err.Error(), tc.text) {
-				t.Errorf("got %v, want %v naming %q", err, tc.kind, tc.text)
+				t.Errorf("Dial: got error %v, want %v containing %q", err, tc.kind, tc.text)
 			}
 		})
 	}

@@ -10,13 +10,15 @@ import (
 	"testing"
 )
 
-// widerAdvice finds a text that tells its reader to write a wider rule, or to drop a condition.
+// widerAdvice matches a message that advises the reader to write a more permissive rule, or to drop a
+// condition.
 var widerAdvice = regexp.MustCompile(`(anyone|authenticated)(:| =) true|set self_approval|` +
 	`(use|name|or) domains (instead|or)|(omit|remove|delete) (the field instead|the deny|the forbid)|` +
 	`(on_stale|cross_origin): allow|on_failure: serve|plaintext(:| =) true`)
 
-// notWider says why such a text in a file gives no more access than its reader had, or has asked for.
-var notWider = map[string]string{
+// widerAdviceExceptions lists the files that may contain such a message, each with the reason why it grants
+// no more access than the reader already had or asked for.
+var widerAdviceExceptions = map[string]string{
 	"audit/spool/metrics.go":                         "it describes a metric",
 	"internal/release/compat/fields.go":              "it is for a deny",
 	"cmd/iapmesh/internal/setup/oauth2proxy/rest.go": "it restores what trusted_ips allowed",
@@ -27,11 +29,12 @@ var notWider = map[string]string{
 
 var onlyForTests = []string{"e2e", "internal/dev", "internal/testkit", "node/nodetest"}
 
-// TestNoTextAdvisesAWiderRule reads each text of the commands, the nodes and the Terraform provider. The
-// hints that names.Suggest computes are tested in node/resource.
-func TestNoTextAdvisesAWiderRule(t *testing.T) {
+// This test scans every string in the commands, the nodes and the Terraform provider. The hints that
+// names.Suggest computes are tested in node/resource.
+func TestNoMessageAdvisesMorePermissiveRule(t *testing.T) {
 	t.Parallel()
 	found := map[string]bool{}
+
 	err := fs.WalkDir(repo, ".", func(path string, d fs.DirEntry, err error) error {
 		switch {
 		case err != nil:
@@ -41,11 +44,13 @@ func TestNoTextAdvisesAWiderRule(t *testing.T) {
 		case !strings.HasSuffix(path, ".go") || strings.HasSuffix(path, "_test.go") || strings.HasSuffix(path, ".pb.go"):
 			return nil
 		}
+
 		source, err := fs.ReadFile(repo, path)
 		if advice := widerAdvice.FindString(textsIn(source)); advice != "" {
 			found[path] = true
-			if notWider[path] == "" {
-				t.Errorf("%s: %q suggests a wider rule: suggest the narrowest one, or explain it in notWider", path, advice)
+			if widerAdviceExceptions[path] == "" {
+				t.Errorf("%s: %q suggests a more permissive rule: suggest the narrowest rule, or explain it in widerAdviceExceptions",
+					path, advice)
 			}
 		}
 		return err
@@ -53,17 +58,20 @@ func TestNoTextAdvisesAWiderRule(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for path := range notWider {
+
+	for path := range widerAdviceExceptions {
 		if !found[path] {
-			t.Errorf("%s has no such text: remove it from notWider", path)
+			t.Errorf("%s no longer contains such advice: remove it from widerAdviceExceptions", path)
 		}
 	}
 }
 
-// textsIn returns the string literals of a Go file, one on each line. Those with + between them are joined.
+// textsIn returns the string literals of a Go file, one per line. Literals that are concatenated with + are
+// joined.
 func textsIn(source []byte) string {
 	var s scanner.Scanner
 	s.Init(token.NewFileSet().AddFile("", -1, len(source)), source, nil, 0)
+
 	var texts strings.Builder
 	for before := token.ILLEGAL; before != token.EOF; {
 		_, kind, literal := s.Scan()

@@ -19,7 +19,7 @@ type boundary struct {
 	reason   string
 }
 
-// dataPlane has the packages that handle users' requests.
+// dataPlane lists the packages that handle users' requests.
 var dataPlane = []string{
 	"node/proxy/...", "node/login/...", "node/upstream/...", "node/internal/gateway/...", "node/internal/proxying/...",
 }
@@ -128,14 +128,14 @@ func TestBoundariesNameExistingPackages(t *testing.T) {
 	for _, b := range boundaries {
 		for _, pattern := range slices.Concat(b.from, b.to) {
 			if len(code.matching(pattern)) == 0 {
-				t.Errorf("%s names no package", pattern)
+				t.Errorf("the boundary pattern %s matches no package, want at least one", pattern)
 			}
 		}
 	}
 }
 
 // Each case adds a chain of imports to the real source tree.
-func TestPlantedImports(t *testing.T) {
+func TestImportRulesDetectPlantedViolations(t *testing.T) {
 	t.Parallel()
 	code, layers := must.Get(readTree(repo)), must.Get(readLayers(repo))
 
@@ -180,7 +180,7 @@ func TestPlantedImports(t *testing.T) {
 		findings := slices.Concat(layers.check(planted), checkBoundaries(planted), checkConsoleSections(planted))
 		got := strings.Join(findings, "\n")
 		if (got == "") != (want == "") || !strings.Contains(got, want) {
-			t.Errorf("%s: the findings are %q, want %q", chain, got, want)
+			t.Errorf("import chain %q: findings = %q, want them to contain %q (empty means none)", chain, got, want)
 		}
 	}
 }

@@ -9,14 +9,15 @@ import (
 	"testing/fstest"
 )
 
-// TestChangedPackages tests the choice of packages for `make quick`.
+// TestChangedPackages checks which packages tools/changed.sh selects for `make quick`.
 func TestChangedPackages(t *testing.T) {
 	t.Parallel()
 	for _, program := range []string{"git", "bash"} {
 		if _, err := exec.LookPath(program); err != nil {
-			t.Skipf("this machine lacks %s", program)
+			t.Skipf("%s is not installed", program)
 		}
 	}
+
 	script, err := filepath.Abs("../../tools/changed.sh")
 	if err == nil {
 		_, err = os.Stat(script) // so that a change to the script invalidates a cached result
@@ -61,7 +62,7 @@ func TestChangedPackages(t *testing.T) {
 
 			got, _, _ := strings.Cut(strings.Join(strings.Fields(string(out)), " "), ": use")
 			if got != tc.want || (err != nil) != (tc.base == "nowhere") {
-				t.Errorf("got %q and %v, want %q", got, err, tc.want)
+				t.Errorf("changed.sh printed %q (error: %v), want %q, and an error only for an unknown base", got, err, tc.want)
 			}
 		})
 	}

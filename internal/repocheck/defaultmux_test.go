@@ -13,8 +13,8 @@ import (
 
 const pprofPackage = "cmd/iapmesh/internal/pprofserver"
 
-// checkDefaultMux keeps profiles off every listener except listen.pprof. Importing net/http/pprof registers
-// them on http.DefaultServeMux, which is what a server without a handler serves.
+// checkDefaultMux keeps the pprof endpoints off every listener except listen.pprof. Importing
+// net/http/pprof registers them on http.DefaultServeMux, which a server without a handler serves.
 func checkDefaultMux(t tree) (findings []string) {
 	for src := range t.all {
 		if src.test || matches([]string{"e2e/...", "internal/testkit/..."}, src.dir) {
@@ -54,7 +54,7 @@ func setsHandler(field ast.Expr) bool {
 	return ok && types.ExprString(pair.Key) == "Handler" && types.ExprString(pair.Value) != "nil"
 }
 
-func TestDefaultMuxIsFound(t *testing.T) {
+func TestCheckDefaultMuxDetectsViolations(t *testing.T) {
 	t.Parallel()
 	for code, want := range map[string]string{
 		`var s = &http.Server{Handler: h}`:  "",
@@ -67,7 +67,7 @@ func TestDefaultMuxIsFound(t *testing.T) {
 		planted := must.Get(readTree(fstest.MapFS{"node/a.go": {Data: []byte("package node\n" + code)}}))
 		got := strings.Join(checkDefaultMux(planted), "\n")
 		if (got == "") != (want == "") || !strings.Contains(got, want) {
-			t.Errorf("%s: got %q, want %q", code, got, want)
+			t.Errorf("findings for %s = %q, want them to contain %q (empty means none)", code, got, want)
 		}
 	}
 }

@@ -91,8 +91,8 @@ func (l layers) find(dir string) (index int, pattern string) {
 	return index, pattern
 }
 
-// check finds imports that point up, packages outside the diagram, and patterns without a package. Test files
-// may import higher layers, for example to start a mesh.
+// check finds imports of a higher layer, packages that the diagram lacks, and patterns that match no
+// package. Test files may import higher layers, for example to start a mesh.
 func (l layers) check(t tree) []string {
 	var findings []string
 	used := map[string]bool{}
@@ -183,7 +183,7 @@ func checkPlacement(t tree) []string {
 	return findings
 }
 
-// importing is a file whose package imports others of this module.
+// importing returns a Go file that imports the given packages of this module.
 func importing(dirs ...string) *fstest.MapFile {
 	source := "package p\n"
 	for _, dir := range dirs {
@@ -192,7 +192,7 @@ func importing(dirs ...string) *fstest.MapFile {
 	return &fstest.MapFile{Data: []byte(source)}
 }
 
-func TestLayoutRulesFind(t *testing.T) {
+func TestLayoutRulesDetectViolations(t *testing.T) {
 	t.Parallel()
 	const diagram = "```text\n┌─┐\n" +
 		"│ top    │ runs  │ cmd/...               │\n" +
@@ -225,6 +225,7 @@ func TestLayoutRulesFind(t *testing.T) {
 				"node/a.go":          importing("internal/low"),
 			}
 			maps.Copy(files, tc.files)
+
 			tree, treeErr := readTree(files)
 			layers, err := readLayers(files)
 			if err := errors.Join(treeErr, err); err != nil {
@@ -233,7 +234,7 @@ func TestLayoutRulesFind(t *testing.T) {
 
 			got := slices.Concat(layers.check(tree), checkCommandGroups(tree), checkPlacement(tree))
 			if len(got) != min(len(tc.want), 1) || tc.want != "" && !strings.Contains(got[0], tc.want) {
-				t.Errorf("findings are %q, want one with %q", got, tc.want)
+				t.Errorf("findings = %q, want exactly one that contains %q (empty means none)", got, tc.want)
 			}
 		})
 	}

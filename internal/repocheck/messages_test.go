@@ -21,7 +21,8 @@ const (
 	providerModule = "cmd/terraform-provider-iapmesh"
 )
 
-// matchException allows one function to match texts. The count keeps new matches from hiding behind it.
+// matchException allows one function to match message texts. The count prevents new matches from hiding
+// behind the exception.
 type matchException struct {
 	file, function string
 	count          int
@@ -29,7 +30,7 @@ type matchException struct {
 }
 
 var matchExceptions = []matchException{
-	// The texts of third parties that offer no type or code.
+	// Messages from third-party code that offers no error type or code.
 	{"cluster/etcdstore/failover.go", "explanation", 1, "a connection error, which gRPC flattens to text"},
 	{"cmd/iapmesh/internal/cli/errors.go", "RefusesProfile", 1, "a TLS alert, which gRPC flattens to text"},
 	{"cmd/iapmesh/internal/hostcmd/setupjoin.go", "explainDryRun", 1, "a TLS alert"},
@@ -77,7 +78,7 @@ var reasonCodes = []string{
 }
 
 var (
-	// messageField matches the fields and methods that return a text for people.
+	// messageField matches the fields and methods that return a human-readable message.
 	messageField = regexp.MustCompile(`^(Get)?(Error|Message|Text|Reason|Cause|Command|Warnings|Problems?)$`)
 	// searchFunction matches the functions of strings, bytes and slices that look for their second argument.
 	searchFunction = regexp.MustCompile(
@@ -190,8 +191,8 @@ func (s *messageScanner) track(node ast.Node) {
 	}
 }
 
-// compares reports whether a == b tests the wording of the message a. A named constant without a space is a
-// code.
+// compares reports whether a == b tests the wording of the message a. A named constant without a space
+// counts as a code, not as wording.
 func (s *messageScanner) compares(a, b ast.Expr) bool {
 	name := types.ExprString(b)
 	if !s.isMessage(a) || slices.Contains(reasonCodes, name) || slices.Contains(reasonCodes, s.src.file.Name.Name+"."+name) {
@@ -353,7 +354,7 @@ func TestProductDoesNotMatchItsOwnMessages(t *testing.T) {
 	}
 }
 
-func TestMessageMatchingIsFound(t *testing.T) {
+func TestCheckMessageMatchingDetectsViolations(t *testing.T) {
 	t.Parallel()
 	check := func(file, body string, exceptions ...matchException) []string {
 		return checkMessageMatching(must.Get(readTree(fstest.MapFS{
@@ -386,18 +387,18 @@ func TestMessageMatchingIsFound(t *testing.T) {
 		`strings.CutPrefix(header, "Bearer ")`: 0,
 	} {
 		if got := check("p/a.go", body); len(got) != want {
-			t.Errorf("%s: got %q, want %d findings", body, got, want)
+			t.Errorf("findings for %s = %q, want %d", body, got, want)
 		}
 	}
 
 	const matching = `strings.Contains(err.Error(), "tls: ")`
 	exception := matchException{"p/a.go", "f", 1, "crypto/tls"}
 	if got := slices.Concat(check(legacyPackage+"/a.go", matching), check("p/a.go", matching, exception)); len(got) > 0 {
-		t.Errorf("allowed matches were reported: %q", got)
+		t.Errorf("findings for allowed matches = %q, want none", got)
 	}
 	for _, body := range []string{"", matching + ";" + matching} {
 		if got := check("p/a.go", body, exception); len(got) != 1 {
-			t.Errorf("an outdated exception for %q gave %q, want one finding", body, got)
+			t.Errorf("findings for the body %q with an outdated exception = %q, want one", body, got)
 		}
 	}
 }

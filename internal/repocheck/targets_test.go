@@ -22,16 +22,17 @@ var outerTargets = []string{
 	"bench-distance bench-idle bench-ingress",
 }
 
-// childProcesses are not tests, but programs that another test starts.
+// childProcesses lists test functions that are not real tests, but helper programs that another test
+// starts.
 var childProcesses = []string{"TestBareReverseProxy"}
 
-// TestEveryTestBelongsToATarget compares the tests in the source with the commands that make would run. CI must
-// run each test, and a long test only once. A test that skips itself without an environment variable needs a
-// target that both sets the variable and selects the test.
-func TestEveryTestBelongsToATarget(t *testing.T) {
+// TestEveryTestIsRunByMakeTarget compares the tests in the source with the commands that make would run. CI
+// must run each test, and a long test only once. A test that skips itself without an environment variable
+// needs a target that both sets the variable and selects the test.
+func TestEveryTestIsRunByMakeTarget(t *testing.T) {
 	t.Parallel()
 	if _, err := exec.LookPath("make"); err != nil {
-		t.Skip("this machine lacks make")
+		t.Skip("make is not installed")
 	}
 	must.Get(fs.ReadFile(repo, "Makefile")) // so that a change invalidates the cached result
 
@@ -46,7 +47,7 @@ func TestEveryTestBelongsToATarget(t *testing.T) {
 			continue
 		}
 		if finding := checkTargets(test, ci, outer); finding != "" {
-			t.Errorf("%s: %s %s", test.dir, test.name, finding)
+			t.Errorf("package %s: test %s %s", test.dir, test.name, finding)
 		}
 		if test.mark != "" && countRuns(test, all) != 1 {
 			t.Errorf("%s: %s is not run by make test-all", test.dir, test.name)
@@ -54,7 +55,8 @@ func TestEveryTestBelongsToATarget(t *testing.T) {
 	}
 }
 
-// checkTargets says what is wrong with the way in which the test is run, or returns "".
+// checkTargets returns a description of what is wrong with how the make targets run the test, or "" if
+// nothing is wrong.
 func checkTargets(test testFunc, ci, outer []testCommand) string {
 	runs := countRuns(test, ci)
 	switch {
@@ -119,7 +121,7 @@ func dryRun(t *testing.T, args string) []testCommand {
 func makeScript(t *testing.T, args string) string {
 	t.Helper()
 	cmd := exec.CommandContext(t.Context(), "make", strings.Fields("--dry-run -C ../.. "+args)...)
-	cmd.Env = []string{"PATH=" + os.Getenv("PATH")} // without the variables of the make that runs this test
+	cmd.Env = []string{"PATH=" + os.Getenv("PATH")} // drop the variables inherited from the make that runs this test
 
 	out, err := cmd.CombinedOutput()
 	if err != nil {
@@ -155,7 +157,7 @@ func parseCommands(script string) (commands []testCommand) {
 	return commands
 }
 
-func TestTargetRuleFinds(t *testing.T) {
+func TestCheckTargetsDetectsViolations(t *testing.T) {
 	t.Parallel()
 	ci := parseCommands("go test -short ./a ./b\ngo test -race \\\n ./a\ngo test -run '^TestListed$' ./a")
 	outer := parseCommands("IAPMESH_APPS=x go test -run ByOthers ./a; go test -run Unset ./a")
@@ -182,16 +184,16 @@ func TestTargetRuleFinds(t *testing.T) {
 
 			got := checkTargets(tests[0], ci, outer)
 			if (got == "") != (tc.want == "") || !strings.Contains(got, tc.want) {
-				t.Errorf("got %q, want a finding with %q", got, tc.want)
+				t.Errorf("checkTargets = %q, want a finding that contains %q (empty means none)", got, tc.want)
 			}
 		})
 	}
 }
 
-func TestMakeDeletesNothingOutsideCheckoutWithSpace(t *testing.T) {
+func TestMakeRefusesCheckoutPathWithSpaces(t *testing.T) {
 	t.Parallel()
 	if _, err := exec.LookPath("make"); err != nil {
-		t.Skip("this machine lacks make")
+		t.Skip("make is not installed")
 	}
 	checkout := filepath.Join(t.TempDir(), "iapmesh copy")
 	must.Do(t, os.CopyFS(checkout, fstest.MapFS{"Makefile": {Data: must.Get(fs.ReadFile(repo, "Makefile"))}}))
@@ -203,7 +205,8 @@ func TestMakeDeletesNothingOutsideCheckoutWithSpace(t *testing.T) {
 
 		out, _ := cmd.CombinedOutput()
 		if strings.Contains(string(out), "rm -rf /") || !strings.Contains(string(out), "has no spaces") {
-			t.Errorf("make %s does not refuse to run:\n%s", target, out)
+			t.Errorf("make %s in a path with a space did not refuse to run, want the error \"has no spaces\" and no rm -rf:\n%s",
+				target, out)
 		}
 	}
 }

@@ -46,13 +46,14 @@ func TestUnknownMethodIsGrantedNothing(t *testing.T) {
 	t.Parallel()
 	for _, method := range []string{"", "Renew", "MeshService/Renew", "/iapmesh.v1.NewService/Renew"} {
 		if row, ok := Of(method); ok || row != (Row{}) {
-			t.Errorf("Of(%q) = %+v, %v", method, row, ok)
+			t.Errorf("Of(%q) = %+v, %v; want an empty row and false", method, row, ok)
 		}
 	}
 }
 
-// Forgetting Mutates is the unsafe mistake, so an RPC whose name does not say that it reads must be listed here.
-func TestOnlyReadsLackMutates(t *testing.T) {
+// Forgetting Mutates is the unsafe mistake, so a read-only RPC whose name does not start with a read verb
+// must be listed here.
+func TestOnlyReadRPCsOmitMutates(t *testing.T) {
 	t.Parallel()
 	otherReads := map[string]bool{"BeforeVote": true, "AnnounceRestore": true, "Diagnose": true,
 		"ExportSignIns": true, "Follow": true, "Locate": true, "MembershipStatus": true, "Query": true,
@@ -66,13 +67,13 @@ func TestOnlyReadsLackMutates(t *testing.T) {
 		}
 
 		if row.Mutates == reads {
-			t.Errorf("%s: Mutates is %v, which contradicts its name", method, row.Mutates)
+			t.Errorf("%s: Mutates = %v, want true unless the name marks the RPC as read-only", method, row.Mutates)
 		}
 	}
 }
 
-// Mixed meshes and existing clients depend on the rules of released RPCs.
-func TestRowsMatchRelease06(t *testing.T) {
+// Meshes with mixed releases and existing clients depend on the rules of released RPCs.
+func TestRPCRulesMatchRelease06(t *testing.T) {
 	t.Parallel()
 	golden, err := os.ReadFile("testdata/release-0.6.txt")
 	if err != nil {

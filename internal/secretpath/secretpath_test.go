@@ -20,7 +20,7 @@ const (
 
 var profile = "{\n  \"version\": 1,\n  \"name\": \"ana\",\n  \"key\": " + strconv.Quote(pemKey) + "\n}\n"
 
-func TestContentsAreRefused(t *testing.T) {
+func TestCheckRejectsSecretContentsGivenAsPath(t *testing.T) {
 	t.Parallel()
 	oneLine := strings.ReplaceAll(profile, "\n", "")
 
@@ -55,7 +55,7 @@ func TestTruncatedProfileIsRefusedIfItContainsTheKey(t *testing.T) {
 	for start := range keyStart + 1 {
 		for end := keyStart + len(keyLine); end <= len(text); end++ {
 			if part := text[start:end]; secretpath.CheckName(part, part) == nil {
-				t.Fatalf("%q was accepted", part)
+				t.Fatalf("CheckName(%q) succeeded, want an error because the text contains the key", part)
 			}
 		}
 	}
@@ -101,18 +101,18 @@ func TestExistingFileIsAccepted(t *testing.T) {
 	t.Parallel()
 	path := filepath.Join(t.TempDir(), "-----BEGIN")
 	if secretpath.Check(path) == nil {
-		t.Fatal("the path was accepted before the file existed")
+		t.Fatal("Check of a missing file named like a PEM header succeeded, want an error")
 	}
 
 	if err := os.WriteFile(path, nil, 0o600); err != nil {
 		t.Fatal(err)
 	}
 	if err := secretpath.Check(path); err != nil {
-		t.Errorf("Check = %v, want nil", err)
+		t.Errorf("Check of an existing file = %v, want nil", err)
 	}
 }
 
-func TestFromSDK(t *testing.T) {
+func TestFromSDKRedactsCredentialsInEnvironment(t *testing.T) {
 	const variable = "GOOGLE_APPLICATION_CREDENTIALS"
 	original := errors.New("open " + profile + ": file name too long")
 

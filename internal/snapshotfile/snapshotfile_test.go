@@ -20,8 +20,8 @@ import (
 	"github.com/iapmesh/iapmesh/keyring/seal"
 )
 
-// by are the key providers of those URLs.
-func by(urls ...string) seal.Directory { return seal.Directory{URLs: urls} }
+// keyProviders returns a seal.Directory with the key providers at these URLs.
+func keyProviders(urls ...string) seal.Directory { return seal.Directory{URLs: urls} }
 
 func sample(entries, size int) *snapshotfile.Snapshot {
 	s := &snapshotfile.Snapshot{Header: snapshotfile.Header{
@@ -39,18 +39,19 @@ func sample(entries, size int) *snapshotfile.Snapshot {
 	return s
 }
 
-// written is a snapshot's file and the key provider that opens it.
-func written(t testing.TB, s *snapshotfile.Snapshot) (path, provider string) {
+// writeSnapshot writes s to a temporary file, and returns its path and the URL of the key provider that
+// decrypts it.
+func writeSnapshot(t testing.TB, s *snapshotfile.Snapshot) (path, provider string) {
 	t.Helper()
 	dir := t.TempDir()
 	path, provider = filepath.Join(dir, "mesh.snapshot"), "file://"+filepath.Join(dir, "key")
-	if err := snapshotfile.Create(t.Context(), path, by(provider), s); err != nil {
+	if err := snapshotfile.Create(t.Context(), path, keyProviders(provider), s); err != nil {
 		t.Fatal(err)
 	}
 	return path, provider
 }
 
-func TestWhatIsWrittenIsRead(t *testing.T) {
+func TestCreateAndOpenRoundTrip(t *testing.T) {
 	t.Parallel()
 	for name, s := range map[string]*snapshotfile.Snapshot{
 		"nothing": sample(0, 0), "a few": sample(3, 10), "many": sample(5000, 100), "large": sample(3, 1<<20),
@@ -58,46 +59,50 @@ func TestWhatIsWrittenIsRead(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			path, provider := written(t, s)
+			path, provider := writeSnapshot(t, s)
 			info, err := os.Stat(path)
 			if err != nil || info.Mode().Perm() != 0o600 {
-				t.Errorf("mode %v, %v", info.Mode(), err)
+				t.Errorf("snapshot file mode = %v (error: %v), want 0600", info.Mode(), err)
 			}
+
 			for _, providers := range [][]string{nil, {provider},
 				{"base64key://" + strings.Repeat("A", 43) + "=", provider}} {
-				got, err := snapshotfile.Open(t.Context(), path, by(providers...))
+				got, err := snapshotfile.Open(t.Context(), path, keyProviders(providers...))
 				if err != nil {
 					t.Fatal(err)
 				}
 				if diff := cmp.Diff(s, got,
 					cmp.Comparer(func(a, b []byte) bool { return bytes.Equal(a, b) })); diff != "" {
-					t.Errorf("-wrote +read:\n%.2000s", diff)
+					t.Errorf("snapshot (-written +read):\n%.2000s", diff)
 				}
 			}
-			if err := snapshotfile.Create(t.Context(), path, by(provider), s); !fault.Is(err, fault.Conflict) {
-				t.Errorf("written over: %v", err)
+
+			if err := snapshotfile.Create(t.Context(), path, keyProviders(provider), s); !fault.Is(err, fault.Conflict) {
+				t.Errorf("Create over an existing file: got error %v, want Conflict", err)
 			}
 		})
 	}
 }
 
-func TestAnyByteThatWasChangedIsFound(t *testing.T) {
+func TestOpenRejectsAnyModifiedOrTruncatedFile(t *testing.T) {
 	t.Parallel()
-	path, _ := written(t, sample(3, 10))
+	path, _ := writeSnapshot(t, sample(3, 10))
 	good, err := os.ReadFile(path)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	bad := filepath.Join(filepath.Dir(path), "bad.snapshot")
 	refused := func(what string, content []byte) {
 		t.Helper()
 		if err := os.WriteFile(bad, content, 0o600); err != nil {
 			t.Fatal(err)
 		}
-		if s, err := snapshotfile.Open(t.Context(), bad, by()); err == nil {
-			t.Errorf("%s: taken: %v", what, s.Header)
+		if s, err := snapshotfile.Open(t.Context(), bad, keyProviders()); err == nil {
+			t.Errorf("%s: Open succeeded with the header %v, want an error", what, s.Header)
 		}
 	}
+
 	for i := range good {
 		for _, mask := range []byte{1, 0x80} {
 			content := bytes.Clone(good)
@@ -112,19 +117,21 @@ func TestAnyByteThatWasChangedIsFound(t *testing.T) {
 	refused("twice", append(bytes.Clone(good), good...))
 }
 
-func TestChunksStayInTheirPlace(t *testing.T) {
+func TestOpenRejectsReorderedOrForeignChunks(t *testing.T) {
 	t.Parallel()
-	path, provider := written(t, sample(40, 10_000))
+	path, provider := writeSnapshot(t, sample(40, 10_000))
 	other := filepath.Join(filepath.Dir(path), "other.snapshot")
-	if err := snapshotfile.Create(t.Context(), other, by(provider), sample(40, 10_000)); err != nil {
+	if err := snapshotfile.Create(t.Context(), other, keyProviders(provider), sample(40, 10_000)); err != nil {
 		t.Fatal(err)
 	}
+
 	head, chunks := split(t, path)
 	_, others := split(t, other)
 	if len(chunks) < 4 {
-		t.Fatalf("%d chunks: too few to exchange", len(chunks))
+		t.Fatalf("the file has %d chunks, want at least 4 to reorder", len(chunks))
 	}
 	n := len(chunks)
+
 	for name, order := range map[string][][]byte{
 		"exchanged":        append([][]byte{chunks[1], chunks[0]}, chunks[2:]...),
 		"left out":         append([][]byte{chunks[0]}, chunks[2:]...),
@@ -138,17 +145,18 @@ func TestChunksStayInTheirPlace(t *testing.T) {
 		for _, c := range order {
 			content = append(content, c...)
 		}
+
 		bad := filepath.Join(t.TempDir(), "bad")
 		if err := os.WriteFile(bad, content, 0o600); err != nil {
 			t.Fatal(err)
 		}
-		if _, err := snapshotfile.Open(t.Context(), bad, by(provider)); !fault.Is(err, fault.Invalid) {
-			t.Errorf("chunks %s: %v, want Invalid", name, err)
+		if _, err := snapshotfile.Open(t.Context(), bad, keyProviders(provider)); !fault.Is(err, fault.Invalid) {
+			t.Errorf("Open with altered chunks (%s): got error %v, want Invalid", name, err)
 		}
 	}
 }
 
-// split takes a file apart.
+// split splits a snapshot file into its header and its encrypted chunks.
 func split(t *testing.T, path string) (head []byte, chunks [][]byte) {
 	t.Helper()
 	content, err := os.ReadFile(path)
@@ -166,38 +174,41 @@ func split(t *testing.T, path string) (head []byte, chunks [][]byte) {
 	return head, chunks
 }
 
-func TestWithoutItsKeyItStaysShut(t *testing.T) {
+func TestSnapshotIsEncryptedAndNeedsItsKey(t *testing.T) {
 	t.Parallel()
-	path, provider := written(t, sample(3, 10))
+	path, provider := writeSnapshot(t, sample(3, 10))
 	secret, err := os.ReadFile(path)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if bytes.Contains(secret, []byte("n-000001")) || bytes.Contains(secret, bytes.Repeat([]byte{7}, 32)) {
-		t.Error("the file shows what it holds")
+		t.Error("the file contains a record key or the opening key in plaintext, want both encrypted")
 	}
+
 	key := strings.TrimPrefix(provider, "file://")
 	if err := os.Rename(key, key+".away"); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := snapshotfile.Open(t.Context(), path, by()); !fault.Is(err, fault.Unavailable) ||
+
+	if _, err := snapshotfile.Open(t.Context(), path, keyProviders()); !fault.Is(err, fault.Unavailable) ||
 		!strings.Contains(err.Error(), "does not exist") {
-		t.Errorf("without its key: %v", err)
+		t.Errorf("Open without the key file: got error %v, want Unavailable with \"does not exist\"", err)
 	}
 	if _, err := snapshotfile.Open(t.Context(), path,
-		by("base64key://"+strings.Repeat("A", 43)+"=")); !fault.Is(err, fault.Unavailable) {
-		t.Errorf("with another key: %v", err)
+		keyProviders("base64key://"+strings.Repeat("A", 43)+"=")); !fault.Is(err, fault.Unavailable) {
+		t.Errorf("Open with a different key: got error %v, want Unavailable", err)
 	}
-	if _, err := snapshotfile.Open(t.Context(), path, by(provider+".away")); err != nil {
-		t.Errorf("with its key elsewhere: %v", err)
+	if _, err := snapshotfile.Open(t.Context(), path, keyProviders(provider+".away")); err != nil {
+		t.Errorf("Open with the moved key file: got error %v, want success", err)
 	}
-	if _, err := snapshotfile.Open(t.Context(), key+".away", by()); !fault.Is(err, fault.Invalid) {
-		t.Errorf("a file that is no snapshot: %v", err)
+	if _, err := snapshotfile.Open(t.Context(), key+".away", keyProviders()); !fault.Is(err, fault.Invalid) {
+		t.Errorf("Open of a file that is not a snapshot: got error %v, want Invalid", err)
 	}
 }
 
-// What lies behind the seal is decoded as if it came from anybody: it ends in an error or in what encodes to
-// the same bytes.
+// The decrypted body is treated as untrusted input: decoding must either fail with Invalid, or produce a
+// snapshot that can be encoded again.
 func FuzzDecode(f *testing.F) {
 	for _, s := range []*snapshotfile.Snapshot{sample(0, 0), sample(2, 5), sample(3, 200)} {
 		var body bytes.Buffer
@@ -209,25 +220,27 @@ func FuzzDecode(f *testing.F) {
 		f.Add(append(body.Bytes(), 0))
 	}
 	f.Add([]byte{0xff, 0xff, 0xff, 0xff, 0x7f})
+
 	f.Fuzz(func(t *testing.T, body []byte) {
 		s, err := snapshotfile.Decode(bytes.NewReader(body))
 		if err != nil {
 			if fault.KindOf(err) != fault.Invalid {
-				t.Errorf("kind %v: %v", fault.KindOf(err), err)
+				t.Errorf("Decode error has kind %v, want Invalid: %v", fault.KindOf(err), err)
 			}
 			return
 		}
+
 		var again bytes.Buffer
 		if err := snapshotfile.Encode(&again, s); err != nil {
-			t.Errorf("read, and not written: %v", err)
+			t.Errorf("Encode of a decoded snapshot: got error %v, want success", err)
 		}
 	})
 }
 
-// A whole file from anybody: whatever its envelope and chunks say, it opens only if it was written by this
-// key.
+// The whole file is untrusted input: whatever its envelope and chunks contain, it must open only if it was
+// written with the given key.
 func FuzzOpen(f *testing.F) {
-	path, _ := written(f, sample(2, 5))
+	path, _ := writeSnapshot(f, sample(2, 5))
 	good, err := os.ReadFile(path)
 	if err != nil {
 		f.Fatal(err)
@@ -235,48 +248,51 @@ func FuzzOpen(f *testing.F) {
 	f.Add(good)
 	f.Add(good[:40])
 	f.Add([]byte("IAPMESH SNAPSHOT\x01\xff\xff\xff\xff"))
+
 	f.Fuzz(func(t *testing.T, content []byte) {
 		file := filepath.Join(t.TempDir(), "f")
 		if err := os.WriteFile(file, content, 0o600); err != nil {
 			t.Fatal(err)
 		}
 		if _, err := snapshotfile.Open(t.Context(), file,
-			by("base64key://"+strings.Repeat("A", 43)+"=")); err == nil && !bytes.Equal(content, good) {
-			t.Error("a file that nobody wrote opens")
+			keyProviders("base64key://"+strings.Repeat("A", 43)+"=")); err == nil && !bytes.Equal(content, good) {
+			t.Error("Open accepted a file that was not written with this key, want an error")
 		}
 	})
 }
 
-func TestVersionFollowsTheFormatRecord(t *testing.T) {
+func TestFileVersionDependsOnFormatRecord(t *testing.T) {
 	t.Parallel()
 	raised := sample(3, 10)
 	raised.Entries = slices.Insert(raised.Entries, 0, snapshotfile.Entry{Key: "meta/format", Value: []byte{1}})
 	for want, s := range map[string]*snapshotfile.Snapshot{
-		"IAPMESH SNAPSHOT\x01": sample(3, 10), // all that 0.2 reads
+		"IAPMESH SNAPSHOT\x01": sample(3, 10), // the only version that release 0.2 reads
 		"IAPMESH SNAPSHOT\x02": raised,
 	} {
-		path, provider := written(t, s)
+		path, provider := writeSnapshot(t, s)
 		content, err := os.ReadFile(path)
 		if err != nil || !bytes.HasPrefix(content, []byte(want)) {
 			t.Fatalf("the file begins with %.17q, want %q: %v", content, want, err)
 		}
-		got, err := snapshotfile.Open(t.Context(), path, by(provider))
+
+		got, err := snapshotfile.Open(t.Context(), path, keyProviders(provider))
 		if err != nil || !cmp.Equal(got.Entries, s.Entries) {
-			t.Errorf("%q is not read back: %v", want, err)
+			t.Errorf("file with the prefix %q: the entries were not read back unchanged (error: %v)", want, err)
 		}
+
 		openAs := func(version byte) error {
 			content[len(want)-1] = version
 			if err := os.WriteFile(path, content, 0o600); err != nil {
 				t.Fatal(err)
 			}
-			_, err := snapshotfile.Open(t.Context(), path, by(provider))
+			_, err := snapshotfile.Open(t.Context(), path, keyProviders(provider))
 			return err
 		}
 		if err := openAs(3 - s.Version()); !fault.Is(err, fault.Invalid) {
-			t.Errorf("%q with the other version: %v, want Invalid", want, err)
+			t.Errorf("Open of the file %q relabeled as the other version: got error %v, want Invalid", want, err)
 		}
 		if err := openAs(3); !errors.Is(err, fileformat.ErrNewer) {
-			t.Errorf("version 3: %v, want that it is newer", err)
+			t.Errorf("Open of a version 3 file: got error %v, want ErrNewer", err)
 		}
 	}
 }

@@ -19,22 +19,24 @@ import (
 
 const allForms = "encoded_slash, double_slash, semicolon, backslash, encoded_percent, non_utf8"
 
-// filesConfig has a public route that denies some paths, beside a private route at /private.
+// filesConfig returns a configuration with a public route that denies some paths, and a private route at
+// /private.
 func filesConfig(tb testing.TB, allowPaths, more string) *resource.Configuration {
 	tb.Helper()
 
-	config, _, said := review(twoProviders + `--- {kind: Route, name: files, hosts: [files.example.com], ` +
+	config, _, message := review(twoProviders + `--- {kind: Route, name: files, hosts: [files.example.com], ` +
 		website + `allow_paths: [` + allowPaths + `], allow: [{anyone: true}], ` + more + `
   deny: [{paths: [/admin/, /docs/secret/, /café/]}]}
 --- {kind: Route, name: private, hosts: [files.example.com], path: /private, ` + website + `
   identity_providers: [okta], allow: [{authenticated: true}]}`)
 	if config == nil {
-		tb.Fatal(said)
+		tb.Fatal(message)
 	}
 	return config
 }
 
-// answerTo returns "allowed", "denied", or the reason for a 400.
+// answerTo returns the predicted result of an anonymous request: "allowed", "denied", or the reason for a
+// 400.
 func answerTo(config *resource.Configuration, uri string) string {
 	request := policy.Request{Anonymous: true, Method: "GET", Host: "files.example.com", Region: "eu",
 		SourceIP: netip.MustParseAddr("192.0.2.1"), Now: time.Now()}
@@ -65,10 +67,10 @@ func TestRefusalNamesTheOptionThatAllowsThePath(t *testing.T) {
 		"/photos/%C1gnes/%C0%20la%20mer":   "non_utf8",
 	} {
 		if got := answerTo(filesConfig(t, "", ""), uri); !strings.Contains(got, "add "+option+" to allow_paths") {
-			t.Errorf("%s by default: %s", uri, got)
+			t.Errorf("result for %s without allow_paths = %s, want a refusal that suggests %v", uri, got, option)
 		}
 		if got := answerTo(filesConfig(t, option, ""), uri); got != "allowed" {
-			t.Errorf("%s with %s: %s", uri, option, got)
+			t.Errorf("result for %s with allow_paths [%s] = %s, want allowed", uri, option, got)
 		}
 	}
 }
@@ -112,23 +114,23 @@ func TestDenyAppliesToEveryDecoding(t *testing.T) {
 		"/%25" + strings.Repeat("25", 80) + "41": "too many ways",
 	} {
 		if got := answerTo(config, uri); !strings.Contains(got, want) {
-			t.Errorf("%s: %s, want %s", uri, got, want)
+			t.Errorf("result for %s = %s, want %s", uri, got, want)
 		}
 	}
 }
 
-func TestLongPathMayHaveFewerDecodings(t *testing.T) {
+func TestDecodingLimitIsLowerForLongPaths(t *testing.T) {
 	t.Parallel()
 	config := filesConfig(t, allForms, "")
 	long, nested := "/"+strings.Repeat("a", 7000), "/%25"+strings.Repeat("25", 30)+"41"
 
 	for _, uri := range []string{nested, long + "/feature%252Flogin"} {
 		if got := answerTo(config, uri); got != "allowed" {
-			t.Errorf("a path of %d bytes: %s", len(uri), got)
+			t.Errorf("result for a path of %d bytes = %s, want allowed", len(uri), got)
 		}
 	}
 	if got := answerTo(config, long+nested); !strings.Contains(got, "too many ways") {
-		t.Errorf("a long path with many decodings: %s", got)
+		t.Errorf("result for a long path with many decodings = %s, want \"too many ways\"", got)
 	}
 }
 
@@ -138,14 +140,15 @@ func TestDecodingsStayBelowUpstreamPath(t *testing.T) {
 	fullWidthDot := "%25EF%25BC%258E"
 
 	if got := answerTo(config, "/a%2520b"); got != "allowed" {
-		t.Errorf("a file name: %s", got)
+		t.Errorf("result for a double-encoded file name = %s, want allowed", got)
 	}
 	if got := answerTo(config, "/"+fullWidthDot+fullWidthDot+"/x"); !strings.Contains(got, "route replaces") {
-		t.Errorf("full-width dots, encoded twice: %s", got)
+		t.Errorf("result for double-encoded full-width dots = %s, want a refusal with \"route replaces\"", got)
 	}
 }
 
-// serverSteps imitate what servers do to a path. They share no code with the proxy.
+// serverSteps returns transformations that imitate how servers decode a path. They share no code with the
+// proxy.
 func serverSteps() []func(string) string {
 	escape, parameters := regexp.MustCompile(`%[[:xdigit:]]{2}`), regexp.MustCompile(`;[^/]*`)
 
@@ -163,7 +166,8 @@ func serverSteps() []func(string) string {
 	}
 }
 
-// reachesSecret returns a denied path that some chain of up to depth steps makes of p; empty if there is none.
+// reachesSecret applies every chain of up to depth steps to p. It returns the first result that is a denied
+// path, or "" if there is none.
 func reachesSecret(steps []func(string) string, p string, depth int) string {
 	if strings.HasPrefix(path.Clean(p)+"/", "/docs/secret/") {
 		return p
@@ -218,12 +222,12 @@ func TestNoChainOfServersReachesDeniedPath(t *testing.T) {
 
 		allowed++
 		if found := reachesSecret(steps, uri, 6); found != "" {
-			t.Fatalf("%s is allowed, and a server may read it as %q", uri, found)
+			t.Fatalf("%s is allowed, but a server may read it as the denied path %q", uri, found)
 		}
 	}
 
 	if allowed < 50 {
-		t.Errorf("only %d paths were allowed, so the test proves little", allowed)
+		t.Errorf("allowed paths = %d, want at least 50 for the test to be meaningful", allowed)
 	}
 }
 
@@ -241,7 +245,7 @@ func FuzzDecodings(f *testing.F) {
 
 		decodings, err := parsed.Decodings(route)
 		if err != nil {
-			t.Fatalf("%q was accepted: %v", uri, err)
+			t.Fatalf("Route accepted %q, but Decodings failed: %v", uri, err)
 		}
 		for _, p := range append(decodings, parsed.Clean) {
 			if !utf8.ValidString(p) || path.Clean(p) != strings.TrimSuffix(p, "/") && p != "/" {
@@ -250,7 +254,7 @@ func FuzzDecodings(f *testing.F) {
 		}
 
 		if found := reachesSecret(steps, parsed.Raw, 5); found != "" && answerTo(config, uri) == "allowed" {
-			t.Fatalf("%q is allowed, and a server may read it as %q", uri, found)
+			t.Fatalf("%q is allowed, but a server may read it as the denied path %q", uri, found)
 		}
 	})
 }

@@ -33,7 +33,8 @@ func fleetOf(t *testing.T, upstreams, fields string) *resource.Configuration {
 	return c
 }
 
-// runTests returns the problem of each test, and then of each invariant.
+// runTests runs the policy tests in text, and returns the problem that each test, and then each invariant,
+// reports.
 func runTests(t *testing.T, c *resource.Configuration, text string) (problems []string) {
 	t.Helper()
 	tests, err := policy.ParseTests("tests.yaml", []byte(text))
@@ -46,11 +47,12 @@ func runTests(t *testing.T, c *resource.Configuration, text string) (problems []
 	return problems
 }
 
-func TestPolicyTestsTryEachServer(t *testing.T) {
+func TestPolicyTestsCoverEachFleetServer(t *testing.T) {
 	t.Parallel()
 	const rules = "ssh: {accounts: [deploy, root]}, " +
 		"allow: [{authenticated: true, accounts: deploy}, {groups: [okta/dba], servers: db-*}]"
 	const request = `{name: a, expect: allow, request: {user: bob, GET: "ssh://root@fleet"%s}}`
+
 	for _, upstreams := range []string{listed, template} {
 		c := fleetOf(t, upstreams, rules)
 		for test, want := range map[string]string{
@@ -65,17 +67,19 @@ func TestPolicyTestsTryEachServer(t *testing.T) {
 		} {
 			got := runTests(t, c, "users: {bob: {groups: [okta/dba]}}\n"+test)
 			if len(got) != 1 || (got[0] == "") != (want == "") || !strings.Contains(got[0], want) {
-				t.Errorf("%.20s: %s: %q, want %q", upstreams, test, got, want)
+				t.Errorf("upstreams %.20s: problems of %s = %q, want one containing %q (empty means it passes)",
+					upstreams, test, got, want)
 			}
 		}
 	}
+
 	c := fleetOf(t, listed, rules)
 	if got := runTests(t, c, "never: [{allow: true, server: bd-1}]"); !strings.Contains(got[0], `no server "bd-1"`) {
-		t.Errorf("an invariant for a server that is not there: %q", got)
+		t.Errorf("problems of an invariant for an unknown server = %q, want `no server \"bd-1\"`", got)
 	}
 }
 
-func TestAnInvariantFindsAPersonalAccount(t *testing.T) {
+func TestInvariantMatchesPersonalAccounts(t *testing.T) {
 	t.Parallel()
 	c := fleetOf(t, template, "ssh: {personal_accounts: {provider: okta, claim: unix}}, "+
 		"allow: [{authenticated: true, accounts: [(own)]}]")
@@ -83,7 +87,7 @@ func TestAnInvariantFindsAPersonalAccount(t *testing.T) {
 		got := runTests(t, c, "users: {ana: {subject: okta/1, claims: {unix: acosta}}}\n"+
 			"never: [{allow: true, user: ana, account: "+account+"}]")
 		if strings.HasPrefix(got[0], "allowed for okta/1") != broken {
-			t.Errorf("%s: %q", account, got)
+			t.Errorf("problems of the invariant for account %s = %q, want a violation = %v", account, got, broken)
 		}
 	}
 }

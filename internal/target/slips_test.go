@@ -24,17 +24,19 @@ const (
 	website = `upstreams: [{url: "http://10.0.0.9:80", region: eu}], `
 )
 
-// review says whether a new mesh would be silent about a text, has warned, or has refused it. The
-// configuration is nil if it does not compile.
-func review(text string) (config *resource.Configuration, outcome, said string) {
+// review compiles and reviews a configuration as a new mesh would. The outcome is "silent", "warned" or
+// "refused". The configuration is nil if it does not compile.
+func review(text string) (config *resource.Configuration, outcome, message string) {
 	docs, err := resource.Parse("mesh.yaml", []byte(text))
 	if err == nil {
 		config, err = resource.Compile(docs, nil)
 	}
+
 	var warnings []string
 	if err == nil {
 		warnings, err = config.Review(docs, func(resource.Ref) bool { return true }, nil)
 	}
+
 	switch {
 	case err != nil:
 		return config, "refused", err.Error()
@@ -44,7 +46,7 @@ func review(text string) (config *resource.Configuration, outcome, said string) 
 	return config, "silent", ""
 }
 
-// forbidsSome reports whether the proxies would refuse one of many requests by the forbid f.
+// forbidsSome reports whether the forbid policy f denies at least one of many sample requests.
 func forbidsSome(c *resource.Configuration) bool {
 	for _, host := range []string{"h.example.com", "w.example.com"} {
 		for _, uri := range []string{"/", "/z", "/a", "/a/", "/a/z", "/A", "/A/b", "/A/z", "/a.json", "/a/b", "/a/b/", "/a/B",
@@ -66,9 +68,9 @@ func forbidsSome(c *resource.Configuration) bool {
 	return false
 }
 
-// The proxies' own parser and decision are the judge: what they can match is never refused, and what they
-// cannot match is never applied without a word.
-func TestSlipsAgreeWithDecisions(t *testing.T) {
+// The proxies' own parser and decisions are the oracle: Review must never refuse a forbid policy that can
+// match a request, and must never silently accept one that cannot.
+func TestReviewOfForbidPoliciesAgreesWithDecisions(t *testing.T) {
 	t.Parallel()
 	terms := []string{
 		`context.http.under.contains("/a")`, `context.http.under.contains("/a/b")`, `context.http.under.contains("/A/")`,
@@ -79,6 +81,7 @@ func TestSlipsAgreeWithDecisions(t *testing.T) {
 	}
 	r, counts := rand.New(rand.NewPCG(1, 2)), map[string]int{}
 	pick := func(of ...string) string { return of[r.IntN(len(of))] }
+
 	for range 200 {
 		text := twoProviders
 		for i, path := range []string{pick("/", "/a", "/a", "/a/b"), pick("/", "/a", "/a/b", "/z")} {
@@ -86,35 +89,40 @@ func TestSlipsAgreeWithDecisions(t *testing.T) {
 				"identity_providers: [%s], %s}\n", i, pick("h.example.com", "h.example.com, w.example.com"), path,
 				website, pick("okta", "okta, corp"), pick("", "exact_paths: true", "allow_paths: [semicolon]"))
 		}
+
 		rule := pick(terms...)
 		for range r.IntN(3) {
 			rule += " && " + pick("", "", "!") + "(" + pick(terms...) + ")"
 		}
 		text += `--- {kind: Policy, name: p, cedar: '@id("f") forbid (principal, action, resource == Route::"r0") when { ` +
 			rule + ` };'}`
-		config, got, said := review(text)
+
+		config, got, message := review(text)
 		if config == nil { // both routes have the same path
 			continue
 		}
 		counts[got]++
 		if matches := forbidsSome(config); got == "refused" && matches || got == "silent" && !matches {
-			t.Errorf("%s, but a request is forbidden: %v: %s\n%s", got, matches, said, strings.TrimPrefix(text, twoProviders))
+			t.Errorf("Review outcome = %s, which contradicts \"forbids some request\" = %v: %s\n%s",
+				got, matches, message, strings.TrimPrefix(text, twoProviders))
 		}
 	}
+
 	if counts["refused"] < 20 || counts["silent"] < 20 {
-		t.Errorf("too few of a kind: %v", counts)
+		t.Errorf("outcomes = %v, want at least 20 refused and 20 silent", counts)
 	}
 }
 
-func TestSlipsKnowWhichMethodsProxiesRefuse(t *testing.T) {
+func TestReviewFlagsForbidsForUnservedMethods(t *testing.T) {
 	t.Parallel()
 	for _, method := range []string{"GET", "PUT", "DELETE", "TRACE", "TRACK", "CONNECT", "M-SEARCH", "Get", "A1"} {
-		for fields, takes := range map[string]bool{"": target.ServesMethod(method), "mcp: {}": target.IsMCPMethod(method)} {
-			_, got, said := review(fmt.Sprintf("{kind: Route, name: r, hosts: [h.example.com], %s %s}\n"+
+		for fields, served := range map[string]bool{"": target.ServesMethod(method), "mcp: {}": target.IsMCPMethod(method)} {
+			_, got, message := review(fmt.Sprintf("{kind: Route, name: r, hosts: [h.example.com], %s %s}\n"+
 				`--- {kind: Policy, name: p, cedar: '@id("f") forbid (principal, action, resource) `+
 				`when { context.http.method == %q };'}`, website, fields, method))
-			if (got == "silent") != takes {
-				t.Errorf("%s with %q: %s: %s", method, fields, got, said)
+			if (got == "silent") != served {
+				t.Errorf("Review of a forbid for method %s on a route with %q = %s (%s), want silent only if the route serves the method",
+					method, fields, got, message)
 			}
 		}
 	}

@@ -16,42 +16,43 @@ import (
 	"github.com/iapmesh/iapmesh/internal/tunnel"
 )
 
-// end is one end of a connection in memory.
-type end struct {
+// pipeEnd is one end of an in-memory connection.
+type pipeEnd struct {
 	*io.PipeReader
 	*io.PipeWriter
 }
 
-func (e end) CloseWrite() error { return e.PipeWriter.Close() }
+func (e pipeEnd) CloseWrite() error { return e.PipeWriter.Close() }
 
-func (e end) Close() error {
-	_ = e.PipeReader.Close() // neither fails
+func (e pipeEnd) Close() error {
+	_ = e.PipeReader.Close() // closing a pipe cannot fail
 	return e.PipeWriter.Close()
 }
 
-func pipe() (a, b end) {
+func pipe() (a, b pipeEnd) {
 	toB, fromA := io.Pipe()
 	toA, fromB := io.Pipe()
-	return end{toA, fromA}, end{toB, fromB}
+	return pipeEnd{toA, fromA}, pipeEnd{toB, fromB}
 }
 
-// impatient is a connection whose Read fails when nothing comes for a minute.
-type impatient struct{ net.Conn }
+// idleTimeoutConn is a connection whose Read fails if no data arrives for a minute.
+type idleTimeoutConn struct{ net.Conn }
 
-func (c impatient) Read(p []byte) (int, error) {
+func (c idleTimeoutConn) Read(p []byte) (int, error) {
 	if err := c.SetReadDeadline(time.Now().Add(time.Minute)); err != nil {
 		return 0, err
 	}
 	return c.Conn.Read(p)
 }
 
-// balanced returns the ends of a connection through a load balancer, which closes it when nothing came from
-// one side for a minute. The deadlines of the ends are their users': net/http needs them to hand one over.
-func balanced() (client, server net.Conn) {
+// pipeThroughLoadBalancer returns the two ends of a connection through a simulated load balancer, which
+// closes it if one side sends nothing for a minute. It leaves the ends' deadlines to their users, because
+// net/http needs them to hijack a connection.
+func pipeThroughLoadBalancer() (client, server net.Conn) {
 	client, front := net.Pipe()
 	back, server := net.Pipe()
 	relay := func(to, from net.Conn) {
-		_, _ = io.Copy(to, impatient{from}) // the ends notice
+		_, _ = io.Copy(to, idleTimeoutConn{from}) // on error, both ends see the close
 		to.Close()
 	}
 	go relay(back, front)
@@ -73,18 +74,19 @@ func (l listener) Close() error { close(l); return nil }
 
 func (l listener) Addr() net.Addr { return &net.TCPAddr{} }
 
-// webSockets returns both ends of one, through a load balancer.
+// webSockets returns both ends of a WebSocket that passes through the simulated load balancer.
 func webSockets(t *testing.T) (dialed, accepted *websocket.Conn) {
 	t.Helper()
 	l, got := make(listener, 1), make(chan *websocket.Conn, 1)
 	server := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		ws, _ := websocket.Accept(w, r, nil) // Dial fails, too
+		ws, _ := websocket.Accept(w, r, nil) // on error, Dial fails too
 		got <- ws
 	})}
 	go func() { _ = server.Serve(l) }()
 	t.Cleanup(func() { _ = server.Close() })
+
 	transport := &http.Transport{DialContext: func(context.Context, string, string) (net.Conn, error) {
-		client, server := balanced()
+		client, server := pipeThroughLoadBalancer()
 		l <- server
 		return client, nil
 	}}
@@ -96,31 +98,34 @@ func webSockets(t *testing.T) (dialed, accepted *websocket.Conn) {
 	return dialed, <-got
 }
 
-func TestLossIsNoticedWhileTheApplicationReadsNothing(t *testing.T) {
+func TestTunnelDetectsLossWhileApplicationIsNotReading(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		_, far := pipe()
 		ws, accepted := webSockets(t)
 		ended := make(chan error, 1)
 		go func() { ended <- (&tunnel.Tunnel{WebSocket: accepted, Conn: far, Lost: func() { far.Close() }}).Run() }()
+
 		if err := ws.Write(t.Context(), websocket.MessageBinary, []byte("question")); err != nil {
 			t.Fatal(err)
 		}
 		_ = ws.CloseNow()
 		time.Sleep(2 * time.Minute)
+
 		if len(ended) == 0 {
-			t.Error("the tunnel is still open")
+			t.Error("the tunnel is still open two minutes after the WebSocket was lost, want it closed")
 			far.Close()
 		}
 	})
 }
 
-// noting is a connection that gets notes between its bytes.
-type noting struct{ end }
+// noteWritingConn is a connection that writes each note that it receives into its byte stream, in angle
+// brackets.
+type noteWritingConn struct{ pipeEnd }
 
-func (c noting) TakeNote(line string) { _, _ = io.WriteString(c, "<"+line+">") }
+func (c noteWritingConn) TakeNote(line string) { _, _ = io.WriteString(c, "<"+line+">") }
 
-func TestNotesArriveInOrderAndAreCut(t *testing.T) {
+func TestNotesArriveInOrderAndAreTruncated(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		user, near := pipe()
@@ -128,22 +133,24 @@ func TestNotesArriveInOrderAndAreCut(t *testing.T) {
 		ws, accepted := webSockets(t)
 		node := &tunnel.Tunnel{WebSocket: accepted, Conn: far}
 		go node.Run()
-		go (&tunnel.Tunnel{WebSocket: ws, Conn: noting{near}}).Run()
+		go (&tunnel.Tunnel{WebSocket: ws, Conn: noteWritingConn{near}}).Run()
+
 		go func() {
 			node.Note("end")
 			node.Note(strings.Repeat("x", 5000))
-			_, _ = io.WriteString(application, "reply") // what arrives shows if it failed
+			_, _ = io.WriteString(application, "reply") // a failure shows in the received data
 			_ = application.CloseWrite()
 		}()
+
 		got, err := io.ReadAll(user)
 		if want := "<end><" + strings.Repeat("x", 1018) + ">reply"; string(got) != want || err != nil {
-			t.Errorf("the user gets %q: %v", got, err)
+			t.Errorf("the user received %q (error: %v), want %q", got, err, want)
 		}
 		_ = user.CloseWrite()
 	})
 }
 
-func TestAnIdleConnectionStaysOpen(t *testing.T) {
+func TestIdleTunnelStaysOpen(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		user, near := pipe()
@@ -157,28 +164,31 @@ func TestAnIdleConnectionStaysOpen(t *testing.T) {
 		go run(ws, near)
 
 		time.Sleep(24 * time.Hour)
-		say := func(from, to end, text string) {
+		wantDelivered := func(from, to pipeEnd, text string) {
 			t.Helper()
-			go func() { _, _ = io.WriteString(from, text) }() // what arrives shows if it failed
+			go func() { _, _ = io.WriteString(from, text) }() // a failure shows in the received data
 			got := make([]byte, len(text))
 			if _, err := io.ReadFull(to, got); err != nil || string(got) != text {
-				t.Fatalf("%q arrives, want %q: %v", got, text, err)
+				t.Fatalf("received %q, want %q (error: %v)", got, text, err)
 			}
 		}
-		say(user, application, "question")
+
+		wantDelivered(user, application, "question")
 		_ = user.CloseWrite()
 		if rest, err := io.ReadAll(application); len(rest) > 0 || err != nil {
-			t.Errorf("after the end, %q: %v", rest, err)
+			t.Errorf("the application read %q (error: %v) after the user's half-close, want a clean EOF", rest, err)
 		}
+
 		time.Sleep(24 * time.Hour)
-		say(application, user, "answer")
+		wantDelivered(application, user, "answer")
 		_ = application.CloseWrite()
 		if rest, err := io.ReadAll(user); len(rest) > 0 || err != nil {
-			t.Errorf("after the end, %q: %v", rest, err)
+			t.Errorf("the user read %q (error: %v) after the application's half-close, want a clean EOF", rest, err)
 		}
+
 		for range 2 {
 			if err := <-ended; err != nil {
-				t.Errorf("one end: %v", err)
+				t.Errorf("Run: got error %v, want nil at both ends", err)
 			}
 		}
 	})
@@ -186,26 +196,27 @@ func TestAnIdleConnectionStaysOpen(t *testing.T) {
 
 // resettable is a tunnel.Resetter.
 type resettable struct {
-	end
+	pipeEnd
 	wasReset bool
 }
 
 func (r *resettable) Reset() { r.wasReset = true }
 
-func TestOnlyAServerResetIsPassedOn(t *testing.T) {
+func TestOnlyServerResetResetsLocalConnection(t *testing.T) {
 	t.Parallel()
 	for reason, want := range map[string]bool{tunnel.ServerReset: true, "denied": false} {
 		synctest.Test(t, func(t *testing.T) {
 			_, near := pipe()
-			local := &resettable{end: near}
+			local := &resettable{pipeEnd: near}
 			ws, accepted := webSockets(t)
 			go accepted.Close(websocket.StatusInternalError, reason)
 
 			err := (&tunnel.Tunnel{WebSocket: ws, Conn: local}).Run()
 			if local.wasReset != want || (err == nil) != want {
-				t.Errorf("%s: reset: %t, error: %v", reason, local.wasReset, err)
+				t.Errorf("close reason %q: local connection reset = %t, Run error = %v; want a reset and no error only for ServerReset",
+					reason, local.wasReset, err)
 			}
-			time.Sleep(2 * time.Minute) // the load balancer ends
+			time.Sleep(2 * time.Minute) // let the load balancer's goroutines exit
 		})
 	}
 }
@@ -215,7 +226,7 @@ type countedActivity struct{ begun, ended atomic.Int64 }
 func (a *countedActivity) Begin() { a.begun.Add(1) }
 func (a *countedActivity) End()   { a.ended.Add(1) }
 
-func TestActivityIsDataButNotKeepAlives(t *testing.T) {
+func TestActivityCountsDataButNotKeepAlives(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		user, near := pipe()
@@ -229,21 +240,22 @@ func TestActivityIsDataButNotKeepAlives(t *testing.T) {
 
 		time.Sleep(10*time.Minute + time.Second)
 		if err := ws.Ping(t.Context()); err != nil || activity.begun.Load() != 0 {
-			t.Errorf("%d keep-alives were reported; ping: %v", activity.begun.Load(), err)
+			t.Errorf("activity reports on an idle tunnel = %d, want 0 (ping error: %v)", activity.begun.Load(), err)
 		}
 
 		pending := func() int64 {
 			synctest.Wait()
 			return activity.begun.Load() - activity.ended.Load()
 		}
-		for name, ends := range map[string][2]end{"upload": {user, application}, "download": {application, user}} {
+		for name, ends := range map[string][2]pipeEnd{"upload": {user, application}, "download": {application, user}} {
 			const size = 1 << 20
 			go ends[0].Write(make([]byte, size))
 			waiting := pending()
 
 			_, err := io.CopyN(io.Discard, ends[1], size)
 			if after := pending(); err != nil || waiting != 1 || after != 0 {
-				t.Errorf("%s: %d operations while the receiver is slow, and %d afterward: %v", name, waiting, after, err)
+				t.Errorf("%s: pending operations = %d while the receiver is slow and %d afterward, want 1 and 0 (error: %v)",
+					name, waiting, after, err)
 			}
 		}
 	})

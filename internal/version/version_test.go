@@ -13,7 +13,7 @@ import (
 
 const commit = "143fa69a0c03d5cf2c9760ca54b77be1ab279a1e"
 
-func TestDescribe(t *testing.T) {
+func TestDescribeDerivesVersionFromBuildInfo(t *testing.T) {
 	t.Parallel()
 	clone := func(modified string) *debug.BuildInfo {
 		return &debug.BuildInfo{Settings: []debug.BuildSetting{{Key: "vcs", Value: "git"},
@@ -25,6 +25,7 @@ func TestDescribe(t *testing.T) {
 	}
 	const later = "v0.2.1-0.20261225203753-143fa69a0c03"
 	unknown := Build{Version: "v0.2.1-0.unknown"}
+
 	for name, tc := range map[string]struct {
 		last, this, stamp string
 		info              *debug.BuildInfo
@@ -46,21 +47,21 @@ func TestDescribe(t *testing.T) {
 			t.Parallel()
 			got := describe(tc.last, tc.this, originOf(tc.stamp, tc.info))
 			if got != tc.want {
-				t.Errorf("got %+v, want %+v", got, tc.want)
+				t.Errorf("describe = %+v, want %+v", got, tc.want)
 			}
 			if len(got.Version) > 64 {
-				t.Errorf("%q is longer than gossip and reports allow", got.Version)
+				t.Errorf("version %q is longer than the 64 bytes that gossip and reports allow", got.Version)
 			}
 		})
 	}
 }
 
-// numbers turns 0.2 into [0 2 0].
+// numbers parses a release such as "0.2" into its components, [0 2 0].
 func numbers(t *testing.T, release string) []int {
 	t.Helper()
 	m := regexp.MustCompile(`^(\d+)\.(\d+)(?:\.(\d+))?$`).FindStringSubmatch(release)
 	if m == nil {
-		t.Fatalf("%q is no version such as 0.2 or 0.2.1", release)
+		t.Fatalf("%q is not a version such as 0.2 or 0.2.1", release)
 	}
 	out := make([]int, 3)
 	for i := range out {
@@ -75,6 +76,7 @@ func TestConstantsFollowReleases(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	last := "0.0"
 	for line := range strings.Lines(string(text)) {
 		if line = strings.TrimSuffix(line, "\n"); line == "" || line[0] == '#' {
@@ -89,8 +91,9 @@ func TestConstantsFollowReleases(t *testing.T) {
 		}
 		last = release
 	}
+
 	if lastRelease != last {
-		t.Errorf("lastRelease is %s, and the last line of RELEASES is %s", lastRelease, last)
+		t.Errorf("lastRelease = %s, want %s as in the last line of RELEASES", lastRelease, last)
 	}
 	if this := thisRelease; this != "" && slices.Compare(numbers(t, this), numbers(t, last)) <= 0 {
 		t.Errorf("thisRelease is %s, and RELEASES already has %s: make it empty", this, last)
@@ -98,12 +101,13 @@ func TestConstantsFollowReleases(t *testing.T) {
 }
 
 // Helm's provider for Terraform upgrades a chart from a directory only if its version has changed.
-func TestChartFollowsReleases(t *testing.T) {
+func TestChartVersionMatchesRelease(t *testing.T) {
 	t.Parallel()
 	chart, err := os.ReadFile("../../deploy/helm/iapmesh/Chart.yaml")
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	want := strings.TrimPrefix(semantic(cmp.Or(thisRelease, lastRelease), 0), "v")
 	for _, line := range []string{"version: " + want, "appVersion: " + want} {
 		if !strings.Contains(string(chart), "\n"+line+"\n") {
@@ -121,7 +125,7 @@ func TestAfterPreviousRelease(t *testing.T) {
 		"v0.6.1-0.20270104102834-52877b5f1152": false, // what release 0.7 reports
 	} {
 		if got := AfterPreviousRelease(version); got != want {
-			t.Errorf("AfterPreviousRelease(%q) = %v", version, got)
+			t.Errorf("AfterPreviousRelease(%q) = %v, want %v", version, got, want)
 		}
 	}
 }

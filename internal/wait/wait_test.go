@@ -11,23 +11,25 @@ import (
 	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
-func TestSleepEndsWithItsContext(t *testing.T) {
+func TestSleepReturnsEarlyWhenContextEnds(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
 		defer cancel()
 		began := time.Now()
 		if err := wait.Sleep(ctx, time.Second); err != nil || time.Since(began) != time.Second {
-			t.Errorf("after %s: %v", time.Since(began), err)
+			t.Errorf("Sleep(1s) returned after %s with error %v, want 1s and nil", time.Since(began), err)
 		}
+
 		err := wait.Sleep(ctx, time.Hour)
 		if !errors.Is(err, context.DeadlineExceeded) || time.Since(began) != 3*time.Second {
-			t.Errorf("after %s: %v", time.Since(began), err)
+			t.Errorf("Sleep(1h) returned %s after the start with error %v, want 3s and DeadlineExceeded",
+				time.Since(began), err)
 		}
 	})
 }
 
-func TestChangesAndTicksSeesChangeDuringTurn(t *testing.T) {
+func TestChangesAndTicksSeesChangeDuringIteration(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), 90*time.Second)
@@ -44,7 +46,7 @@ func TestChangesAndTicksSeesChangeDuringTurn(t *testing.T) {
 		}
 
 		if want := []time.Duration{0, 0, time.Minute}; !slices.Equal(turns, want) {
-			t.Errorf("turns at %v, want %v", turns, want)
+			t.Errorf("iterations at %v, want %v", turns, want)
 		}
 	})
 }
@@ -66,13 +68,15 @@ func TestTicks(t *testing.T) {
 			defer cancel()
 			var got []time.Duration
 			began := time.Now()
+
 			for range c.ticks(ctx, 2) {
 				if got = append(got, time.Since(began)); len(got) == c.most {
 					break
 				}
 			}
+
 			if !slices.Equal(got, c.want) {
-				t.Errorf("%s: turns at %v, want %v", name, got, c.want)
+				t.Errorf("%s: iterations at %v, want %v", name, got, c.want)
 			}
 		})
 	}
@@ -84,11 +88,12 @@ func TestBackoff(t *testing.T) {
 	got := []time.Duration{b.Pause(), b.Next(), b.Next(), b.Next(), b.Next(), b.Next()}
 	b.Reset()
 	if got, want := append(got, b.Next()), []time.Duration{2, 2, 4, 8, 10, 10, 2}; !slices.Equal(got, want) {
-		t.Errorf("pauses %v, want %v", got, want)
+		t.Errorf("backoff pauses = %v, want %v", got, want)
 	}
+
 	for _, d := range []time.Duration{0, 1, 2, time.Second} {
 		if got := wait.Jitter(d); got < d/2 || got > d {
-			t.Errorf("Jitter(%s) = %s", d, got)
+			t.Errorf("Jitter(%s) = %s, want between half of the argument and the argument", d, got)
 		}
 	}
 }

@@ -63,7 +63,8 @@ upstreams:
   - {url: "http://localhost:81", region: eu}
 `
 
-// route returns a route that is within bounds, unless the given lines of YAML change that.
+// route returns the YAML of a route that is within its zone's bounds. The given lines add fields or
+// override the defaults.
 func route(name string, lines ...string) string {
 	zone, label, _ := strings.Cut(name, ".")
 	for _, line := range []string{"name: " + name, "zone: " + zone,
@@ -116,7 +117,7 @@ func nodes() []*keyring.Node {
 	}
 }
 
-func TestCheck(t *testing.T) {
+func TestCheckEnforcesZoneBounds(t *testing.T) {
 	t.Parallel()
 	const url, quota, claims = "upstreams[0].url", "editors.max_routes", "assertion.claim_headers"
 	shared, outside := to("http://10.4.9.1", "eu"), to("http://10.5.0.1", "eu")
@@ -126,7 +127,7 @@ func TestCheck(t *testing.T) {
 	for name, tc := range map[string]struct {
 		stored, set, remove string
 		alsoBlog            bool
-		field, says         string // of the refusal; empty if the change is permitted
+		field, says         string // field and text in the refusal; empty if the change is permitted
 	}{
 		"a typical route": {set: web("identity_providers: [okta]", "rate: 10/s", "tags: {}", "health: /healthz",
 			"allow: [{groups: [okta/a, service/ci], mfa: 1h, until: 2099-01-01}]", "deny: [{anyone: true}]",
@@ -239,7 +240,7 @@ func TestCheck(t *testing.T) {
 			err := zonecheck.Check(r)
 			if tc.field == "" {
 				if err != nil {
-					t.Fatal(err)
+					t.Fatalf("Check: got error %v, want the change permitted", err)
 				}
 				return
 			}
@@ -247,13 +248,14 @@ func TestCheck(t *testing.T) {
 			info := fault.InfoOf(err)
 			if !fault.Is(err, fault.Denied) || info.Code != diag.ErrorZoneBounds ||
 				!slices.Contains(info.Objects, diag.Field.Ref(tc.field)) || !strings.Contains(err.Error(), tc.says) {
-				t.Fatalf("got %v (%+v), want a refusal of %s that says %q", err, info, tc.field, tc.says)
+				t.Fatalf("Check: got error %v (%+v), want a refusal of the field %s that contains %q",
+					err, info, tc.field, tc.says)
 			}
 		})
 	}
 }
 
-func TestFindings(t *testing.T) {
+func TestFindingsReportOwnerChangesThatAffectZones(t *testing.T) {
 	t.Parallel()
 	working := mesh + web() + route("shop.admin", "sensitivity: 3", to("http://10.9.0.1", "eu"))
 	narrowed := strings.Replace(working, "10.4.0.0/16", "10.4.1.0/24", 1)
@@ -286,13 +288,14 @@ func TestFindings(t *testing.T) {
 		for _, f := range zonecheck.Findings(compile(t, tc.before), compile(t, tc.after), nodes()[1:]) {
 			got = append(got, f.Objects[0])
 		}
+
 		if strings.Join(got, " ") != tc.want {
-			t.Errorf("%s: findings about %q, want %q", name, got, tc.want)
+			t.Errorf("%s: objects of the findings = %q, want %q", name, got, tc.want)
 		}
 	}
 }
 
-func TestFindingsAboutCoveredNodes(t *testing.T) {
+func TestFindingsWarnWhenZoneUpstreamsCoverNodes(t *testing.T) {
 	t.Parallel()
 	for before, want := range map[string]int{
 		"": 2,
@@ -300,13 +303,13 @@ func TestFindingsAboutCoveredNodes(t *testing.T) {
 		strings.Replace(mesh, "[okta/shop]", "[]", 1):          0,
 	} {
 		if got := zonecheck.Findings(compile(t, before), compile(t, mesh), nodes()); len(got) != want {
-			t.Errorf("got %v, want %d findings", got, want)
+			t.Errorf("Findings = %v, want %d findings", got, want)
 		}
 	}
 }
 
-// Check relies on these refusals, which also apply to owners.
-func TestInvalidDelegation(t *testing.T) {
+// Check relies on these compile errors, which also apply to owners.
+func TestCompileRejectsInvalidDelegation(t *testing.T) {
 	t.Parallel()
 	const hosts, inZone = "editors.hosts", "a.shop.example.com"
 	signals := "name: entra\nshared_signals: {issuer: 'https://HOST', audience: a, endpoint_url: 'https://HOST/poll', " +
@@ -358,7 +361,7 @@ func TestInvalidDelegation(t *testing.T) {
 			_, err = resource.Compile(docs, nil)
 		}
 		if err == nil || !strings.Contains(err.Error(), tc.says) {
-			t.Errorf("%q instead of %q: got %v, want an error with %q", tc.new, tc.old, err, tc.says)
+			t.Errorf("configuration with %q instead of %q: got error %v, want one containing %q", tc.new, tc.old, err, tc.says)
 		}
 	}
 }

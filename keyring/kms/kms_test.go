@@ -21,23 +21,24 @@ import (
 	"github.com/iapmesh/iapmesh/keyring/kms"
 )
 
-// cloud is a service and how to reach it.
+// cloudCase is a fake KMS with the configuration that a test needs to use it.
 type cloud struct {
 	*service
-	config kms.Config
-	url    string
-	other  string // a key that is not there
-	denied func() // from now on it takes no credentials
-	secret string // no error may show it
+	config            kms.Config
+	url               string
+	missingKeyURL     string // URL of a key that does not exist
+	rejectCredentials func() // makes the service reject the client's credentials from now on
+	secret            string // a credential that must not appear in any error
 }
 
-// patience is how long a call may take where a test is not about that: a busy machine may stop for a while.
-const patience = 5 * time.Minute
+// generousTimeout is the call timeout in tests that are not about timeouts. It is long because a busy
+// machine may stall.
+const generousTimeout = 5 * time.Minute
 
-// clouds starts each service and sets the environment that its SDK reads.
-func clouds(t *testing.T) map[string]*cloud {
+// startFakeClouds starts each fake KMS and sets the environment variables that its SDK reads.
+func startFakeClouds(t *testing.T) map[string]*cloud {
 	t.Helper()
-	for _, name := range []string{ // of whoever runs the test
+	for _, name := range []string{ // clear settings inherited from the developer's environment
 		"VAULT_SERVER_URL", "VAULT_SERVER_TOKEN", "VAULT_AGENT_ADDR", "VAULT_NAMESPACE", "AWS_PROFILE",
 		"AWS_SESSION_TOKEN", "AWS_ENDPOINT_URL",
 		"AZURE_CLIENT_CERTIFICATE_PATH", "AZURE_FEDERATED_TOKEN_FILE", "AZURE_AUTHORITY_HOST", "HTTPS_PROXY",
@@ -46,6 +47,7 @@ func clouds(t *testing.T) map[string]*cloud {
 		t.Setenv(name, "")
 	}
 	t.Setenv("HOME", t.TempDir())
+
 	v, a, g, z := newVault(t), newAWS(t), newGCP(t), newAzure(t)
 	t.Setenv("VAULT_ADDR", v.url)
 	t.Setenv("VAULT_TOKEN", v.token)
@@ -54,18 +56,19 @@ func clouds(t *testing.T) map[string]*cloud {
 	t.Setenv("AZURE_TENANT_ID", azureTenant)
 	t.Setenv("AZURE_CLIENT_ID", azureClient)
 	t.Setenv("AZURE_CLIENT_SECRET", z.secret)
+
 	awsURL := func(key string) string {
 		return "awskms://" + key + "?region=" + a.region + "&context_mesh=test&endpoint=" + url.QueryEscape(a.url)
 	}
 	return map[string]*cloud{
-		"vault": {&v.service, kms.Config{Timeout: patience}, "hashivault://mesh", "hashivault://nobody",
+		"vault": {&v.service, kms.Config{Timeout: generousTimeout}, "hashivault://mesh", "hashivault://nobody",
 			func() { v.token = "another" }, v.token},
-		"aws": {&a.service, kms.Config{Timeout: patience}, awsURL("alias/mesh"), awsURL("alias/nobody"),
+		"aws": {&a.service, kms.Config{Timeout: generousTimeout}, awsURL("alias/mesh"), awsURL("alias/nobody"),
 			func() { a.secret = "another" }, a.secret},
-		"gcp": {&g.service, kms.Config{Timeout: patience, GCP: g.options}, "gcpkms://" + gcpKey,
+		"gcp": {&g.service, kms.Config{Timeout: generousTimeout, GCP: g.options}, "gcpkms://" + gcpKey,
 			"gcpkms://" + gcpKey + "x",
 			func() { g.code.Store(uint32(codes.PermissionDenied)) }, "nothing secret"},
-		"azure": {&z.service, kms.Config{Timeout: patience, Transport: z.transport}, azureURL,
+		"azure": {&z.service, kms.Config{Timeout: generousTimeout, Transport: z.transport}, azureURL,
 			strings.Replace(azureURL, "/keys/mesh/", "/keys/nobody/", 1),
 			func() { z.secret = "another" }, z.secret},
 	}
@@ -77,6 +80,7 @@ func open(t *testing.T, c kms.Config, raw string) (*secrets.Keeper, error) {
 	for scheme, opener := range kms.Openers(c) {
 		mux.RegisterKeeper(scheme, opener)
 	}
+
 	k, err := mux.OpenKeeper(t.Context(), raw)
 	if err == nil {
 		t.Cleanup(func() {
@@ -99,87 +103,94 @@ func mustOpen(t *testing.T, c kms.Config, raw string) *secrets.Keeper {
 
 func TestEachServiceWrapsAndUnwraps(t *testing.T) {
 	key := bytes.Repeat([]byte{1, 2, 3, 4}, 8)
-	for name, c := range clouds(t) {
+	for name, c := range startFakeClouds(t) {
 		t.Run(name, func(t *testing.T) {
 			wrapped, err := mustOpen(t, c.config, c.url).Encrypt(t.Context(), key)
 			if err != nil {
 				t.Fatal(err)
 			}
 			if bytes.Contains(wrapped, key) || c.calls.Load() == 0 {
-				t.Fatalf("wrapped %x by %d calls", wrapped, c.calls.Load())
+				t.Fatalf("Encrypt returned %x after %d calls to the service, want at least one call and no plaintext in the result",
+					wrapped, c.calls.Load())
 			}
+
 			got, err := mustOpen(t, c.config, c.url).Decrypt(t.Context(), wrapped)
 			if err != nil || !bytes.Equal(got, key) {
-				t.Fatalf("unwrapped %x: %v", got, err)
+				t.Fatalf("Decrypt = %x, %v; want the original key", got, err)
 			}
+
 			damaged := bytes.Clone(wrapped)
 			damaged[len(damaged)-3] ^= 1
 			if _, err := mustOpen(t, c.config, c.url).Decrypt(t.Context(), damaged); !fault.Is(err, fault.Invalid) {
-				t.Errorf("a damaged wrap: %v: %v", fault.KindOf(err), err)
+				t.Errorf("Decrypt of a corrupted ciphertext: error kind = %v, want Invalid: %v", fault.KindOf(err), err)
 			}
 		})
 	}
 }
 
-func TestAnEncryptionContextIsPartOfTheWrap(t *testing.T) {
-	c := clouds(t)["aws"]
+func TestDecryptRequiresSameEncryptionContext(t *testing.T) {
+	c := startFakeClouds(t)["aws"]
 	wrapped, err := mustOpen(t, c.config, c.url).Encrypt(t.Context(), make([]byte, 32))
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	other := strings.Replace(c.url, "context_mesh=test", "context_mesh=other", 1)
 	if _, err := mustOpen(t, c.config, other).Decrypt(t.Context(), wrapped); !fault.Is(err, fault.Invalid) {
-		t.Errorf("it opens in another context: %v", err)
+		t.Errorf("Decrypt with a different encryption context: got error %v, want Invalid", err)
 	}
 }
 
 func TestErrorsIndicateWhetherToRetry(t *testing.T) {
 	key := []byte("0123456789abcdefSECRETDATAKEY_32")
-	for name, c := range clouds(t) {
+	for name, c := range startFakeClouds(t) {
 		t.Run(name, func(t *testing.T) {
 			wrapped, err := mustOpen(t, c.config, c.url).Encrypt(t.Context(), key)
 			if err != nil {
 				t.Fatal(err)
 			}
-			calls := func() []error {
+
+			encryptAndDecrypt := func() []error {
 				k := mustOpen(t, c.config, c.url)
 				_, errEncrypt := k.Encrypt(t.Context(), key)
 				_, errDecrypt := k.Decrypt(t.Context(), wrapped)
 				return []error{errEncrypt, errDecrypt}
 			}
-			want := func(what string, kind fault.Kind, errs ...error) {
+			wantErrorKind := func(what string, kind fault.Kind, errs ...error) {
 				t.Helper()
 				for _, err := range errs {
 					if !fault.Is(err, kind) {
-						t.Errorf("%s: %v, want %v: %v", what, fault.KindOf(err), kind, err)
+						t.Errorf("%s: error kind = %v, want %v: %v", what, fault.KindOf(err), kind, err)
 						continue
 					}
 					text := err.Error()
 					for _, secret := range []string{c.secret, string(key), base64.StdEncoding.EncodeToString(key),
 						base64.RawURLEncoding.EncodeToString(key), hex.EncodeToString(key)} {
 						if strings.Contains(text, secret) {
-							t.Errorf("%s: the error quotes %s: %s", what, secret, text)
+							t.Errorf("%s: the error leaks the secret %s: %s", what, secret, text)
 						}
 					}
 					if len(text) > 1000 || strings.Contains(text, "\n") {
-						t.Errorf("%s: the error is long: %q", what, text)
+						t.Errorf("%s: error = %q, want one line of at most 1,000 bytes", what, text)
 					}
 				}
 			}
-			if name != "gcp" { // which has no bodies of its own
+
+			if name != "gcp" { // GCP uses gRPC, so there is no HTTP response to replace
 				echo := string(key) + base64.StdEncoding.EncodeToString(key) + base64.RawURLEncoding.EncodeToString(key) + hex.EncodeToString(key)
-				c.broken.Store(&answer{http.StatusServiceUnavailable, `{"errors":["Vault is sealed"]}`})
-				want("it is down", fault.Unavailable, calls()...)
-				c.broken.Store(&answer{http.StatusBadGateway, c.secret + echo + strings.Repeat("<p>", 100_000)})
-				want("something before it repeats the request", fault.Unavailable, calls()[0])
-				c.broken.Store(&answer{http.StatusOK, `{"data":{},"value":7}`})
-				want("it answers something else", fault.Unavailable, calls()[1])
-				c.broken.Store(&answer{http.StatusOK, strings.Repeat(" ", 2<<20) + "{}"})
-				want("it answers without end", fault.Unavailable, calls()...)
-				c.broken.Store(&answer{http.StatusFound, "elsewhere"})
-				want("it sends on", fault.Unavailable, calls()[1])
+				c.broken.Store(&cannedResponse{http.StatusServiceUnavailable, `{"errors":["Vault is sealed"]}`})
+				wantErrorKind("it is down", fault.Unavailable, encryptAndDecrypt()...)
+				c.broken.Store(&cannedResponse{http.StatusBadGateway, c.secret + echo + strings.Repeat("<p>", 100_000)})
+				wantErrorKind("something before it repeats the request", fault.Unavailable, encryptAndDecrypt()[0])
+				c.broken.Store(&cannedResponse{http.StatusOK, `{"data":{},"value":7}`})
+				wantErrorKind("it answers something else", fault.Unavailable, encryptAndDecrypt()[1])
+				c.broken.Store(&cannedResponse{http.StatusOK, strings.Repeat(" ", 2<<20) + "{}"})
+				wantErrorKind("it answers without end", fault.Unavailable, encryptAndDecrypt()...)
+				c.broken.Store(&cannedResponse{http.StatusFound, "elsewhere"})
+				wantErrorKind("it sends on", fault.Unavailable, encryptAndDecrypt()[1])
 				c.broken.Store(nil)
 			}
+
 			c.hang.Store(true)
 			ctx, cancel := context.WithCancel(t.Context())
 			defer cancel()
@@ -194,20 +205,25 @@ func TestErrorsIndicateWhetherToRetry(t *testing.T) {
 			for tick := time.NewTicker(time.Millisecond); c.calls.Load() == before && len(held) == 0; {
 				<-tick.C
 			}
+
 			_, err = mustOpen(t, short, c.url).Decrypt(t.Context(), wrapped)
-			want("it hangs", fault.Unavailable, err)
+			wantErrorKind("it hangs", fault.Unavailable, err)
 			if len(held) != 0 {
-				t.Errorf("who waits for an hour came back before who waits for 200 ms: %v", <-held)
+				t.Errorf("the call with a one-hour timeout returned before the call with a 200 ms timeout, want it still waiting: %v",
+					<-held)
 			}
+
 			cancel()
-			want("the node is stopped meanwhile", fault.Unavailable, <-held)
+			wantErrorKind("the node is stopped meanwhile", fault.Unavailable, <-held)
+
 			c.hang.Store(false)
-			_, err = mustOpen(t, c.config, c.other).Encrypt(t.Context(), key)
+			_, err = mustOpen(t, c.config, c.missingKeyURL).Encrypt(t.Context(), key)
 			if !fault.Is(err, fault.NotFound) && !fault.Is(err, fault.Invalid) {
-				t.Errorf("another key: %v: %v", fault.KindOf(err), err)
+				t.Errorf("Encrypt with a missing key: error kind = %v, want NotFound or Invalid: %v", fault.KindOf(err), err)
 			}
-			c.denied()
-			want("it does not know who comes", fault.Denied, calls()...)
+
+			c.rejectCredentials()
+			wantErrorKind("it does not know who comes", fault.Denied, encryptAndDecrypt()...)
 		})
 	}
 }
@@ -218,6 +234,7 @@ func mustOpenIn(ctx context.Context, t *testing.T, c kms.Config, raw string) *se
 	for scheme, opener := range kms.Openers(c) {
 		mux.RegisterKeeper(scheme, opener)
 	}
+
 	k, err := mux.OpenKeeper(ctx, raw)
 	if err != nil {
 		t.Fatal(err)
@@ -227,21 +244,23 @@ func mustOpenIn(ctx context.Context, t *testing.T, c kms.Config, raw string) *se
 }
 
 func TestUnreachableServiceIsRetryable(t *testing.T) {
-	all := clouds(t)
+	all := startFakeClouds(t)
 	t.Setenv("VAULT_ADDR", "http://127.0.0.1:1")
-	nobody := roundTripper(func(*http.Request) (*http.Response, error) {
+	refusingTransport := roundTripper(func(*http.Request) (*http.Response, error) {
 		return nil,
 			errors.New("connection refused")
 	})
+
 	for name, raw := range map[string]string{
 		"vault": "hashivault://mesh", "aws": "awskms://alias/mesh?region=eu-west-1", "azure": azureURL,
 	} {
-		config := kms.Config{Timeout: patience}
+		config := kms.Config{Timeout: generousTimeout}
 		if name != "vault" {
-			config.Transport = nobody
+			config.Transport = refusingTransport
 		}
 		if _, err := mustOpen(t, config, raw).Decrypt(t.Context(), []byte("x")); !fault.Is(err, fault.Unavailable) {
-			t.Errorf("%s: %v: %v", name, fault.KindOf(err), err)
+			t.Errorf("%s: Decrypt with an unreachable service: error kind = %v, want Unavailable: %v",
+				name, fault.KindOf(err), err)
 		}
 	}
 	all["gcp"].hang.Store(true)
@@ -252,7 +271,7 @@ type roundTripper func(*http.Request) (*http.Response, error)
 func (f roundTripper) RoundTrip(r *http.Request) (*http.Response, error) { return f(r) }
 
 func TestInvalidURLsAreRejected(t *testing.T) {
-	all := clouds(t)
+	all := startFakeClouds(t)
 	for name, tc := range map[string]struct{ url, wantText string }{
 		"aws without a region":            {"awskms://alias/mesh", "region"},
 		"aws with an unknown parameter":   {"awskms://alias/mesh?region=eu-west-1&colour=blue", "colour"},
@@ -264,17 +283,18 @@ func TestInvalidURLsAreRejected(t *testing.T) {
 	} {
 		if _, err := open(t, kms.Config{GCP: all["gcp"].config.GCP}, tc.url); !fault.Is(err, fault.Invalid) ||
 			!strings.Contains(err.Error(), tc.wantText) {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: got error %v, want Invalid containing %q", name, err, tc.wantText)
 		}
 	}
+
 	t.Setenv("VAULT_ADDR", "")
 	if _, err := open(t, kms.Config{}, "hashivault://mesh"); !fault.Is(err, fault.Invalid) ||
 		!strings.Contains(err.Error(), "VAULT_ADDR") {
-		t.Errorf("vault nowhere: %v", err)
+		t.Errorf("open a Vault key without VAULT_ADDR: got error %v, want Invalid naming VAULT_ADDR", err)
 	}
 }
 
-func TestCredentialsInPlaceOfTheirPathAreNotShown(t *testing.T) {
+func TestErrorOmitsCredentialGivenInsteadOfPath(t *testing.T) {
 	const pem = "-----BEGIN PRIVATE KEY-----\nhunter2\n-----END PRIVATE KEY-----\n"
 	t.Setenv("VAULT_ADDR", "https://127.0.0.1:1")
 	t.Setenv("VAULT_CLIENT_CERT", pem)
@@ -287,33 +307,36 @@ func TestCredentialsInPlaceOfTheirPathAreNotShown(t *testing.T) {
 }
 
 func TestDataKeyIsSentOnlyOverTLS(t *testing.T) {
-	clouds(t)
+	startFakeClouds(t)
 	sent := false
 	spy := roundTripper(func(*http.Request) (*http.Response, error) {
 		sent = true
 		return nil, errors.New("sent")
 	})
 	t.Setenv("VAULT_ADDR", "http://vault.example.com:8200")
+
 	for name, raw := range map[string]string{
 		"vault": "hashivault://mesh", "aws": "awskms://alias/mesh?region=eu-west-1&endpoint=" +
 			url.QueryEscape("http://kms.example.com"),
 	} {
-		_, err := mustOpen(t, kms.Config{Timeout: patience, Transport: spy}, raw).Encrypt(t.Context(),
+		_, err := mustOpen(t, kms.Config{Timeout: generousTimeout, Transport: spy}, raw).Encrypt(t.Context(),
 			make([]byte, 32))
 		if !fault.Is(err, fault.Invalid) || !strings.Contains(err.Error(), "https") || sent {
-			t.Errorf("%s: sent %v: %v", name, sent, err)
+			t.Errorf("%s: Encrypt over plain HTTP: request sent = %v, error %v; want nothing sent and an Invalid error that mentions https",
+				name, sent, err)
 		}
 	}
 }
 
 func TestNoRequestsBeforeURLIsOpened(t *testing.T) {
-	all := clouds(t)
+	all := startFakeClouds(t)
 	for _, c := range all {
 		kms.Openers(c.config)
 	}
+
 	for name, c := range all {
 		if c.calls.Load() != 0 {
-			t.Errorf("%s was asked", name)
+			t.Errorf("%s received a request before any URL was opened, want none", name)
 		}
 	}
 }

@@ -33,20 +33,20 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// The services of this file speak what their documentation says, and encrypt for real, so that only what was
-// encrypted decrypts.
+// The fake services in this file follow the documented APIs and use real encryption, so only ciphertext
+// that they produced decrypts.
 
-// fault of a service: what it answers instead.
-type answer struct {
+// cannedResponse is the response that a broken service sends instead of its normal one.
+type cannedResponse struct {
 	status int
 	body   string
 }
 
-// service is what the local servers have in common.
+// service holds the state that all fake KMS servers share.
 type service struct {
 	aead   cipher.AEAD
-	broken atomic.Pointer[answer] // nil: it works
-	hang   atomic.Bool            // it does not answer before its client goes
+	broken atomic.Pointer[cannedResponse] // nil while the service works normally
+	hang   atomic.Bool                    // if set, requests block until the client disconnects
 	calls  atomic.Int32
 }
 
@@ -58,6 +58,7 @@ func (s *service) init(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if s.aead, err = cipher.NewGCM(block); err != nil {
 		t.Fatal(err)
 	}
@@ -76,14 +77,16 @@ func (s *service) open(sealed, aad []byte) ([]byte, error) {
 	return s.aead.Open(nil, sealed[:s.aead.NonceSize()], sealed[s.aead.NonceSize():], aad)
 }
 
-// spoilt answers in place of a service that is broken or hangs.
-func (s *service) spoilt(w http.ResponseWriter, r *http.Request) bool {
+// injectFault counts the request and, if the service is set to hang or is broken, handles it and returns
+// true.
+func (s *service) injectFault(w http.ResponseWriter, r *http.Request) bool {
 	s.calls.Add(1)
 	if s.hang.Load() {
-		_, _ = io.Copy(io.Discard, r.Body) // else the server does not notice that its client goes
+		_, _ = io.Copy(io.Discard, r.Body) // otherwise the server does not notice the client disconnecting
 		<-r.Context().Done()
 		return true
 	}
+
 	if a := s.broken.Load(); a != nil {
 		w.WriteHeader(a.status)
 		_, _ = io.WriteString(w, a.body)
@@ -94,7 +97,7 @@ func (s *service) spoilt(w http.ResponseWriter, r *http.Request) bool {
 
 func writeJSON(w http.ResponseWriter, v any) { _ = json.NewEncoder(w).Encode(v) }
 
-// vault is the transit engine of Vault with the key "mesh".
+// vault fakes Vault's transit engine, with one key named "mesh".
 type vault struct {
 	service
 	token string
@@ -118,9 +121,10 @@ func (v *vault) fail(w http.ResponseWriter, status int, text string) {
 }
 
 func (v *vault) serve(w http.ResponseWriter, r *http.Request) {
-	if v.spoilt(w, r) {
+	if v.injectFault(w, r) {
 		return
 	}
+
 	var in struct{ Plaintext, Ciphertext string }
 	switch {
 	case r.Header.Get("X-Vault-Token") != v.token:
@@ -136,6 +140,7 @@ func (v *vault) serve(w http.ResponseWriter, r *http.Request) {
 		v.fail(w, http.StatusBadRequest, "error parsing JSON")
 		return
 	}
+
 	out := map[string]any{}
 	switch r.PathValue("op") {
 	case "encrypt":
@@ -160,6 +165,7 @@ func (v *vault) serve(w http.ResponseWriter, r *http.Request) {
 		}
 		out["plaintext"] = base64.StdEncoding.EncodeToString(plaintext)
 	}
+
 	writeJSON(w, map[string]any{
 		"request_id": "0b9e6e6e-0c3c-4c6a-8a8c-1f3e3b1f0d5e", "lease_id": "", "renewable": false,
 		"lease_duration": 0, "data": out,
@@ -167,7 +173,8 @@ func (v *vault) serve(w http.ResponseWriter, r *http.Request) {
 	})
 }
 
-// aws is KMS with the key alias/mesh. It checks signatures as the documentation of Signature Version 4 says.
+// aws fakes AWS KMS, with one key named alias/mesh. It verifies request signatures as documented for
+// Signature Version 4.
 type aws struct {
 	service
 	id, secret, region string
@@ -190,19 +197,21 @@ func (a *aws) fail(w http.ResponseWriter, kind, text string) {
 }
 
 func (a *aws) serve(w http.ResponseWriter, r *http.Request) {
-	if a.spoilt(w, r) {
+	if a.injectFault(w, r) {
 		return
 	}
+
 	body, err := io.ReadAll(r.Body)
 	if err != nil || r.Method != http.MethodPost ||
 		r.Header.Get("Content-Type") != "application/x-amz-json-1.1" {
 		a.fail(w, "ValidationException", "not JSON 1.1")
 		return
 	}
-	if problem := a.unsigned(r, body); problem != "" {
+	if problem := a.signatureProblem(r, body); problem != "" {
 		a.fail(w, "InvalidSignatureException", problem)
 		return
 	}
+
 	var in struct {
 		KeyID                     string `json:"KeyId"`
 		Plaintext, CiphertextBlob []byte
@@ -212,7 +221,8 @@ func (a *aws) serve(w http.ResponseWriter, r *http.Request) {
 		a.fail(w, "ValidationException", err.Error())
 		return
 	}
-	aad, _ := json.Marshal(in.EncryptionContext) // keys in order
+
+	aad, _ := json.Marshal(in.EncryptionContext) // json.Marshal sorts map keys, so the result is deterministic
 	out := map[string]any{"KeyId": "arn:aws:kms:eu-west-1:111122223333:key/1234abcd-12ab-34cd-56ef-1234567890ab",
 		"EncryptionAlgorithm": "SYMMETRIC_DEFAULT"}
 	switch r.Header.Get("X-Amz-Target") {
@@ -233,12 +243,13 @@ func (a *aws) serve(w http.ResponseWriter, r *http.Request) {
 		a.fail(w, "UnknownOperationException", "")
 		return
 	}
+
 	w.Header().Set("Content-Type", "application/x-amz-json-1.1")
 	writeJSON(w, out)
 }
 
-// unsigned says what is wrong with a request's signature.
-func (a *aws) unsigned(r *http.Request, body []byte) string {
+// signatureProblem describes what is wrong with a request's signature, or returns "" if it is valid.
+func (a *aws) signatureProblem(r *http.Request, body []byte) string {
 	fields := map[string]string{}
 	credentials, ok := strings.CutPrefix(r.Header.Get("Authorization"), "AWS4-HMAC-SHA256 ")
 	if !ok {
@@ -248,6 +259,7 @@ func (a *aws) unsigned(r *http.Request, body []byte) string {
 		name, value, _ := strings.Cut(part, "=")
 		fields[name] = value
 	}
+
 	stamp := r.Header.Get("X-Amz-Date")
 	if len(stamp) < 8 {
 		return "no X-Amz-Date"
@@ -256,6 +268,7 @@ func (a *aws) unsigned(r *http.Request, body []byte) string {
 	if fields["Credential"] != a.id+"/"+scope {
 		return "credential " + fields["Credential"]
 	}
+
 	var headers strings.Builder
 	names := strings.Split(fields["SignedHeaders"], ";")
 	if !slices.IsSorted(names) || !slices.Contains(names, "host") || !slices.Contains(names, "x-amz-date") ||
@@ -272,6 +285,7 @@ func (a *aws) unsigned(r *http.Request, body []byte) string {
 		}
 		fmt.Fprintf(&headers, "%s:%s\n", name, strings.TrimSpace(value))
 	}
+
 	digest := sha256.Sum256(body)
 	request := strings.Join([]string{r.Method, "/", "", headers.String(), fields["SignedHeaders"],
 		hex.EncodeToString(digest[:])}, "\n")
@@ -294,11 +308,11 @@ func mac(key []byte, text string) []byte {
 	return h.Sum(nil)
 }
 
-// gcp is Cloud KMS with one key, by gRPC.
+// gcp fakes Google Cloud KMS over gRPC, with one key.
 type gcp struct {
 	kmspb.UnimplementedKeyManagementServiceServer
 	service
-	code    atomic.Uint32 // what it answers, if not OK
+	code    atomic.Uint32 // gRPC status code to fail with, unless it is OK
 	options []option.ClientOption
 }
 
@@ -311,17 +325,19 @@ func newGCP(t *testing.T) *gcp {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	server := grpc.NewServer()
 	kmspb.RegisterKeyManagementServiceServer(server, g)
 	done := make(chan error, 1)
 	go func() { done <- server.Serve(l) }()
 	t.Cleanup(func() {
 		server.Stop()
-		// Which it says if it was stopped before it began.
+		// Serve returns ErrServerStopped if Stop was called before it started.
 		if err := <-done; err != nil && !errors.Is(err, grpc.ErrServerStopped) {
 			t.Error(err)
 		}
 	})
+
 	g.options = []option.ClientOption{
 		option.WithEndpoint(l.Addr().String()), option.WithoutAuthentication(),
 		option.WithGRPCDialOption(grpc.WithTransportCredentials(insecure.NewCredentials())),
@@ -329,12 +345,13 @@ func newGCP(t *testing.T) *gcp {
 	return g
 }
 
-func (g *gcp) spoiltCall(ctx context.Context, name string) error {
+func (g *gcp) injectCallFault(ctx context.Context, name string) error {
 	g.calls.Add(1)
 	if g.hang.Load() {
 		<-ctx.Done()
 		return ctx.Err()
 	}
+
 	if c := codes.Code(g.code.Load()); c != codes.OK {
 		return status.Error(c, "as the test wants")
 	}
@@ -345,7 +362,7 @@ func (g *gcp) spoiltCall(ctx context.Context, name string) error {
 }
 
 func (g *gcp) Encrypt(ctx context.Context, r *kmspb.EncryptRequest) (*kmspb.EncryptResponse, error) {
-	if err := g.spoiltCall(ctx, r.Name); err != nil {
+	if err := g.injectCallFault(ctx, r.Name); err != nil {
 		return nil, err
 	}
 	return &kmspb.EncryptResponse{Name: r.Name + "/cryptoKeyVersions/1",
@@ -353,7 +370,7 @@ func (g *gcp) Encrypt(ctx context.Context, r *kmspb.EncryptRequest) (*kmspb.Encr
 }
 
 func (g *gcp) Decrypt(ctx context.Context, r *kmspb.DecryptRequest) (*kmspb.DecryptResponse, error) {
-	if err := g.spoiltCall(ctx, r.Name); err != nil {
+	if err := g.injectCallFault(ctx, r.Name); err != nil {
 		return nil, err
 	}
 	plaintext, err := g.open(r.Ciphertext, r.AdditionalAuthenticatedData)
@@ -363,8 +380,8 @@ func (g *gcp) Decrypt(ctx context.Context, r *kmspb.DecryptRequest) (*kmspb.Decr
 	return &kmspb.DecryptResponse{Plaintext: plaintext}, nil
 }
 
-// azure is Key Vault with one RSA key, and the Entra tenant that guards it, on one TLS server that answers
-// for both hosts.
+// azure fakes Azure Key Vault, with one RSA key, and the Entra tenant that issues its tokens. One TLS
+// server serves both hosts.
 type azure struct {
 	service
 	key       *rsa.PrivateKey
@@ -388,16 +405,19 @@ func newAzure(t *testing.T) *azure {
 	}
 	a := &azure{key: key, secret: "Zx8Q~client.secret.of.the.test"}
 	a.init(t)
+
 	mux := http.NewServeMux()
 	mux.HandleFunc("GET login.microsoftonline.com/common/discovery/instance", a.discovery)
 	mux.HandleFunc("GET login.microsoftonline.com/{tenant}/v2.0/.well-known/openid-configuration",
 		a.configuration)
 	mux.HandleFunc("POST login.microsoftonline.com/{tenant}/oauth2/v2.0/token", a.issue)
 	mux.HandleFunc("POST mesh.vault.azure.net/keys/{name}/{version}/{op}", a.serve)
+
 	server := httptest.NewTLSServer(mux)
 	t.Cleanup(server.Close)
+
 	client := server.Client().Transport.(*http.Transport).Clone()
-	client.TLSClientConfig.ServerName = "example.com" // which httptest's certificate is for
+	client.TLSClientConfig.ServerName = "example.com" // the name in httptest's certificate
 	client.DialContext = func(ctx context.Context, network, _ string) (net.Conn, error) {
 		return (&net.Dialer{}).DialContext(ctx, network, server.Listener.Addr().String())
 	}
@@ -437,6 +457,7 @@ func (a *azure) issue(w http.ResponseWriter, r *http.Request) {
 			"error_description": "AADSTS7000215: Invalid client secret provided."})
 		return
 	}
+
 	writeJSON(w, map[string]any{"token_type": "Bearer", "expires_in": 3599, "ext_expires_in": 3599,
 		"access_token": azureToken})
 }
@@ -454,9 +475,10 @@ func (a *azure) serve(w http.ResponseWriter, r *http.Request) {
 		a.fail(w, http.StatusUnauthorized, "Unauthorized", "AKV10000: Request is missing a Bearer or PoP token.")
 		return
 	}
-	if a.spoilt(w, r) {
+	if a.injectFault(w, r) {
 		return
 	}
+
 	var in struct{ Alg, Value string }
 	err := json.NewDecoder(r.Body).Decode(&in)
 	value, errValue := base64.RawURLEncoding.DecodeString(in.Value)
@@ -468,6 +490,7 @@ func (a *azure) serve(w http.ResponseWriter, r *http.Request) {
 		a.fail(w, http.StatusNotFound, "KeyNotFound", "A key with (name/id) was not found in this key vault.")
 		return
 	}
+
 	var out []byte
 	switch r.PathValue("op") {
 	case "encrypt":
@@ -479,6 +502,7 @@ func (a *azure) serve(w http.ResponseWriter, r *http.Request) {
 		a.fail(w, http.StatusBadRequest, "BadParameter", "The parameter is incorrect.")
 		return
 	}
+
 	kid := url.URL{Scheme: "https", Host: r.Host, Path: "/keys/mesh/" + azureVersion}
 	w.Header().Set("Content-Type", "application/json")
 	writeJSON(w, map[string]string{"kid": kid.String(), "value": base64.RawURLEncoding.EncodeToString(out)})

@@ -12,7 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring/kms"
 )
 
-// The responses are those of Vault 2.0.1, without the fields that are not used.
+// The responses were taken from Vault 2.0.1, with unused fields omitted.
 func TestRenewVaultToken(t *testing.T) {
 	const (
 		token    = "hvs.CAESIJtesttokentesttoken"
@@ -53,14 +53,15 @@ func TestRenewVaultToken(t *testing.T) {
 		t.Setenv("VAULT_AGENT_ADDR", "")
 		t.Setenv("VAULT_TOKEN", tc.token)
 
-		left, lifetime, err := kms.RenewVaultToken(t.Context(), kms.Config{Timeout: patience})
+		left, lifetime, err := kms.RenewVaultToken(t.Context(), kms.Config{Timeout: generousTimeout})
 		server.Close()
 
 		if left.Seconds() != tc.left || lifetime.Seconds() != tc.lifetime || (err != nil) != tc.fails {
-			t.Errorf("%s: %v of %v left, error: %v", name, left, lifetime, err)
+			t.Errorf("%s: RenewVaultToken = %v left of %v, error %v; want %v s left of %v s, error = %v",
+				name, left, lifetime, err, tc.left, tc.lifetime, tc.fails)
 		}
 		if err != nil && strings.Contains(err.Error(), token) {
-			t.Errorf("%s: the error quotes the token: %v", name, err)
+			t.Errorf("%s: the error leaks the token: %v", name, err)
 		}
 	}
 }

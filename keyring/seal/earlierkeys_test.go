@@ -8,7 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring/seal"
 )
 
-func TestEarlierKeys(t *testing.T) {
+func TestGroupKeyOpensOnlySecretsOfEarlierVersions(t *testing.T) {
 	t.Parallel()
 	check := func(err error) {
 		t.Helper()
@@ -16,11 +16,13 @@ func TestEarlierKeys(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	private, err := seal.GenerateSealingKey()
 	check(err)
 	members := map[string][]byte{"n-1": private.PublicKey()}
 	group, key, err := seal.NewRecipientGroup("proxies", members, time.Time{})
 	check(err)
+
 	var keys []seal.GroupKey
 	var secrets []keyring.Secret
 	for range 3 {
@@ -34,6 +36,7 @@ func TestEarlierKeys(t *testing.T) {
 		key, err = seal.OpenRecipientGroup(group, "n-1", private)
 		check(err)
 	}
+
 	opens := func(key seal.GroupKey, s keyring.Secret) bool {
 		value, err := seal.OpenSecret(key, s)
 		return err == nil && string(value) == "value"
@@ -41,24 +44,27 @@ func TestEarlierKeys(t *testing.T) {
 	for i, old := range keys {
 		for j, secret := range secrets {
 			if got := opens(old, secret); got != (j <= i) || !opens(key, secret) {
-				t.Errorf("%v opens a secret of version %d: %t, or the newest key does not", old, secret.Version, got)
+				t.Errorf("key %v opens a secret of version %d = %t; want true only up to the key's own version, and the newest key to open every secret",
+					old, secret.Version, got)
 			}
 			if j > i && opens(old.WithEarlierKeys(group), secret) {
-				t.Errorf("%v opens a secret of version %d with the newest record", old, secret.Version)
+				t.Errorf("old key %v opens the later secret of version %d by using the newest group record, want an error",
+					old, secret.Version)
 			}
 		}
 	}
 
-	// A damaged earlier key holds back neither a rotation nor the other keys.
+	// A corrupted earlier key must not block a rotation or affect the other keys.
 	group.EarlierKeys[0].Ciphertext = group.EarlierKeys[1].Ciphertext
 	next, nextKey, err := seal.Rotate(group, members, time.Time{})
 	check(err)
 	next, err = seal.KeepEarlierKeys(next, nextKey, key.WithEarlierKeys(group))
 	check(err)
 	if len(next.EarlierKeys) != 3 || !opens(nextKey.WithEarlierKeys(next), secrets[1]) {
-		t.Errorf("%d earlier keys, want the 3 that are whole", len(next.EarlierKeys))
+		t.Errorf("group has %d earlier keys, want the 3 intact ones, which still open their secrets", len(next.EarlierKeys))
 	}
+
 	if _, err := seal.KeepEarlierKeys(group, key, nextKey); err == nil {
-		t.Error("a later key was encrypted with an earlier one")
+		t.Error("KeepEarlierKeys encrypted a later key with an earlier one, want an error")
 	}
 }

@@ -26,8 +26,9 @@ func sealingKey(t *testing.T) seal.SealingKey {
 	return k
 }
 
-// trio is a recipient group with members a and b, and c, who is none.
-func trio(t *testing.T) (aud keyring.RecipientGroup, key seal.GroupKey, keys map[string]seal.SealingKey) {
+// newTestGroup returns a recipient group with the members a and b, its group key, and sealing keys for a, b
+// and the non-member c.
+func newTestGroup(t *testing.T) (aud keyring.RecipientGroup, key seal.GroupKey, keys map[string]seal.SealingKey) {
 	t.Helper()
 	keys = map[string]seal.SealingKey{"a": sealingKey(t), "b": sealingKey(t), "c": sealingKey(t)}
 	aud, key, err := seal.NewRecipientGroup(keyring.GroupProxies,
@@ -60,14 +61,16 @@ func mustOpenRecipientGroup(
 
 func TestOnlyGroupMembersCanDecrypt(t *testing.T) {
 	t.Parallel()
-	aud, key, keys := trio(t)
+	aud, key, keys := newTestGroup(t)
 	secret := mustSeal(t, key, "okta-client", "hunter2")
+
 	for _, member := range []string{"a", "b"} {
 		opened := mustOpenRecipientGroup(t, aud, member, keys[member])
 		if got, err := seal.OpenSecret(opened, secret); err != nil || string(got) != "hunter2" {
-			t.Errorf("%s opens %q: %v", member, got, err)
+			t.Errorf("OpenSecret as member %s = %q, %v; want \"hunter2\"", member, got, err)
 		}
 	}
+
 	for name, try := range map[string]func() (seal.GroupKey, error){
 		"no member": func() (seal.GroupKey, error) {
 			return seal.OpenRecipientGroup(aud,
@@ -81,7 +84,9 @@ func TestOnlyGroupMembersCanDecrypt(t *testing.T) {
 			return seal.OpenRecipientGroup(aud,
 				"a", seal.SealingKey{})
 		},
-		"a wrap moved to another member": func() (seal.GroupKey, error) { return seal.OpenRecipientGroup(renamed(aud, "a", "b"), "b", keys["a"]) },
+		"a wrap moved to another member": func() (seal.GroupKey, error) {
+			return seal.OpenRecipientGroup(withRelabeledWrap(aud, "a", "b"), "b", keys["a"])
+		},
 		"a wrap under another version": func() (seal.GroupKey, error) {
 			b := aud
 			b.Version++
@@ -99,13 +104,13 @@ func TestOnlyGroupMembersCanDecrypt(t *testing.T) {
 		},
 	} {
 		if _, err := try(); err == nil {
-			t.Errorf("%s: it opens", name)
+			t.Errorf("%s: OpenRecipientGroup succeeded, want an error", name)
 		}
 	}
 }
 
-// renamed keeps from's wrap only, as if it were to's.
-func renamed(a keyring.RecipientGroup, from, to string) keyring.RecipientGroup {
+// withRelabeledWrap returns the group with only the wrap of node from, relabeled as belonging to node to.
+func withRelabeledWrap(a keyring.RecipientGroup, from, to string) keyring.RecipientGroup {
 	for _, w := range a.Wraps {
 		if w.Node == from {
 			w.Node = to
@@ -116,40 +121,45 @@ func renamed(a keyring.RecipientGroup, from, to string) keyring.RecipientGroup {
 	return a
 }
 
-func TestAMemberIsAdded(t *testing.T) {
+func TestAddMemberGrantsAccessToGroupKey(t *testing.T) {
 	t.Parallel()
-	aud, key, keys := trio(t)
+	aud, key, keys := newTestGroup(t)
 	before := aud
+
 	more, err := seal.AddMember(aud, mustOpenRecipientGroup(t, aud, "b", keys["b"]), "c", keys["c"].PublicKey())
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	secret := mustSeal(t, key, "x", "v")
 	if got, err := seal.OpenSecret(mustOpenRecipientGroup(t, more, "c", keys["c"]), secret); err != nil ||
 		string(got) != "v" {
-		t.Errorf("c opens %q: %v", got, err)
+		t.Errorf("OpenSecret as the new member c = %q, %v; want \"v\"", got, err)
 	}
 	if len(more.Wraps) != 3 || more.Version != 1 || !seal.IsMember(more, "c") {
-		t.Errorf("%d wraps, version %d", len(more.Wraps), more.Version)
+		t.Errorf("group has %d wraps at version %d, want 3 wraps at version 1 with c as a member",
+			len(more.Wraps), more.Version)
 	}
 	if diff := cmp.Diff(before, aud); diff != "" {
-		t.Errorf("the group that was given changed: %s", diff)
+		t.Errorf("AddMember modified its input group (-want +got):\n%s", diff)
 	}
+
 	renewed := sealingKey(t)
 	again, err := seal.AddMember(more, key, "c", renewed.PublicKey())
 	if err != nil || len(again.Wraps) != 3 {
-		t.Fatalf("%d wraps: %v", len(again.Wraps), err)
+		t.Fatalf("adding c again with a new key: %d wraps, error %v; want 3 wraps", len(again.Wraps), err)
 	}
 	mustOpenRecipientGroup(t, again, "c", renewed)
 	if _, err := seal.OpenRecipientGroup(again, "c", keys["c"]); err == nil {
-		t.Error("c's old sealing key still opens it")
+		t.Error("c's replaced sealing key still opens the group, want an error")
 	}
 }
 
 func TestRemovedMemberCannotDecryptAfterRotation(t *testing.T) {
 	t.Parallel()
-	aud, key, keys := trio(t)
+	aud, key, keys := newTestGroup(t)
 	old := mustSeal(t, key, "x", "v")
+
 	next, nextKey, err := seal.Rotate(aud, map[string][]byte{"a": keys["a"].PublicKey()}, now.Add(time.Hour))
 	if err != nil {
 		t.Fatal(err)
@@ -158,34 +168,39 @@ func TestRemovedMemberCannotDecryptAfterRotation(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if next.Version != 2 || resealed.Version != 2 {
-		t.Errorf("group %d, secret %d, want 2", next.Version, resealed.Version)
+		t.Errorf("after the rotation, group version = %d and secret version = %d, want 2 for both",
+			next.Version, resealed.Version)
 	}
 	if got, err := seal.OpenSecret(mustOpenRecipientGroup(t, next, "a", keys["a"]), resealed); err != nil ||
 		string(got) != "v" {
-		t.Errorf("a opens %q: %v", got, err)
+		t.Errorf("OpenSecret as the remaining member a = %q, %v; want \"v\"", got, err)
 	}
+
 	if _, err := seal.OpenRecipientGroup(next, "b", keys["b"]); !fault.Is(err, fault.Denied) {
-		t.Errorf("b: %v", err)
+		t.Errorf("OpenRecipientGroup as the removed member b: got error %v, want Denied", err)
 	}
 	if _, err := seal.OpenSecret(key, resealed); !fault.Is(err, fault.Conflict) {
-		t.Errorf("the old key: %v", err)
+		t.Errorf("OpenSecret with the old group key: got error %v, want Conflict", err)
 	}
+
 	forged := resealed
 	forged.Version = 1
 	if _, err := seal.OpenSecret(key, forged); err == nil {
-		t.Error("the old key opens the new secret under the old version")
+		t.Error("the old key opens the resealed secret when its version is forged, want an error")
 	}
 	if _, err := seal.AddMember(next, key, "c", keys["c"].PublicKey()); !fault.Is(err, fault.Conflict) {
-		t.Errorf("the old key was wrapped into the new version: %v", err)
+		t.Errorf("AddMember with the old group key: got error %v, want Conflict", err)
 	}
 }
 
 func TestSecretIsBoundToNameGroupAndVersion(t *testing.T) {
 	t.Parallel()
-	_, key, _ := trio(t)
-	_, otherKey, _ := trio(t)
+	_, key, _ := newTestGroup(t)
+	_, otherKey, _ := newTestGroup(t)
 	good := mustSeal(t, key, "x", "v")
+
 	for name, change := range map[string]func(s *keyring.Secret){
 		"name":       func(s *keyring.Secret) { s.Name = "y" },
 		"audience":   func(s *keyring.Secret) { s.RecipientGroup = "control" },
@@ -197,24 +212,26 @@ func TestSecretIsBoundToNameGroupAndVersion(t *testing.T) {
 		s := good
 		change(&s)
 		if _, err := seal.OpenSecret(key, s); err == nil {
-			t.Errorf("%s changed: it opens", name)
+			t.Errorf("OpenSecret succeeded on a tampered secret (%s), want an error", name)
 		}
 	}
+
 	if _, err := seal.OpenSecret(otherKey, good); err == nil {
-		t.Error("another mesh's key opens it")
+		t.Error("OpenSecret with another mesh's group key succeeded, want an error")
 	}
 	if _, err := seal.OpenSecret(seal.GroupKey{}, keyring.Secret{}); err == nil {
-		t.Error("none of the key providers opens it")
+		t.Error("OpenSecret with a zero key and an empty secret succeeded, want an error")
 	}
 }
 
-func TestSealingRefuses(t *testing.T) {
+func TestGroupOperationsRejectInvalidInput(t *testing.T) {
 	t.Parallel()
-	aud, key, keys := trio(t)
+	aud, key, keys := newTestGroup(t)
 	other, otherKey, err := seal.NewRecipientGroup("control", map[string][]byte{"a": keys["a"].PublicKey()}, now)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for name, try := range map[string]func() error{
 		"a group without members": func() error {
 			_, _,
@@ -262,24 +279,26 @@ func TestSealingRefuses(t *testing.T) {
 		},
 	} {
 		if err := try(); err == nil {
-			t.Errorf("%s: accepted", name)
+			t.Errorf("%s: the operation succeeded, want an error", name)
 		}
 	}
 }
 
-func TestAWrapOpensForItsPurposeOnly(t *testing.T) {
+func TestWrappedValueOpensOnlyForItsPurpose(t *testing.T) {
 	t.Parallel()
 	k := sealingKey(t)
 	wrapped, err := seal.WrapTo(k.PublicKey(), []byte("gossip keys"), []byte("v"))
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if got, err := seal.UnwrapFrom(k, []byte("gossip keys"), wrapped); err != nil || string(got) != "v" {
-		t.Errorf("opened %q: %v", got, err)
+		t.Errorf("UnwrapFrom = %q, %v; want \"v\"", got, err)
 	}
 	if _, err := seal.UnwrapFrom(k, []byte("audience key"), wrapped); !fault.Is(err, fault.Denied) {
-		t.Errorf("another purpose: %v", err)
+		t.Errorf("UnwrapFrom with a different purpose: got error %v, want Denied", err)
 	}
+
 	stored, err := k.Bytes()
 	if err != nil {
 		t.Fatal(err)
@@ -289,20 +308,22 @@ func TestAWrapOpensForItsPurposeOnly(t *testing.T) {
 		t.Fatal(err)
 	}
 	if got, err := seal.UnwrapFrom(back, []byte("gossip keys"), wrapped); err != nil || string(got) != "v" {
-		t.Errorf("after a restart: %q: %v", got, err)
+		t.Errorf("UnwrapFrom with the serialized and parsed key = %q, %v; want \"v\"", got, err)
 	}
+
 	if _, err := seal.ParseSealingKey(stored[:31]); !fault.Is(err, fault.Invalid) {
-		t.Errorf("a cut key: %v", err)
+		t.Errorf("ParseSealingKey of a truncated key: got error %v, want Invalid", err)
 	}
 }
 
 func TestKeysAreRedactedWhenPrinted(t *testing.T) {
 	t.Parallel()
-	_, key, keys := trio(t)
+	_, key, keys := newTestGroup(t)
 	priv, err := keys["a"].Bytes()
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	held := struct {
 		k seal.GroupKey
 		s seal.SealingKey
@@ -313,10 +334,11 @@ func TestKeysAreRedactedWhenPrinted(t *testing.T) {
 	for _, verb := range []string{"%s", "%v", "%+v", "%#v", "%q", "%x", "%d"} {
 		out += fmt.Sprintf(verb+verb+verb+"\n", key, keys["a"], held)
 	}
+
 	for _, leak := range []string{fmt.Sprintf("%x", priv[:6]), strings.Trim(fmt.Sprint(priv[:6]), "[]"),
 		"[]byte"} {
 		if strings.Contains(out, leak) {
-			t.Errorf("%q leaks: %s", leak, out)
+			t.Errorf("formatted output leaks key material %q: %s", leak, out)
 		}
 	}
 }
@@ -330,12 +352,13 @@ func FuzzUnwrapFrom(f *testing.F) {
 	if err != nil {
 		f.Fatal(err)
 	}
+
 	f.Add(good)
 	f.Add(good[:32])
 	f.Add([]byte{})
 	f.Fuzz(func(t *testing.T, in []byte) {
 		if _, err := seal.UnwrapFrom(k, []byte("j"), in); err == nil {
-			t.Fatal("it opens for another purpose")
+			t.Fatal("UnwrapFrom succeeded with a different purpose, want an error")
 		}
 	})
 }

@@ -22,7 +22,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring/seal"
 )
 
-// sealedDir is a directory with something sealed under it.
+// sealedDir is a sealed directory and a sample ciphertext encrypted with its data key.
 type sealedDir struct {
 	seal.Directory
 	t      *testing.T
@@ -42,17 +42,19 @@ func newSealedDir(t *testing.T, urls ...string) *sealedDir {
 	return d
 }
 
-// opens holds that the directory opens by any of these URLs, and to the same data key.
-func (d *sealedDir) opens(urls ...string) *seal.Sealer {
+// mustOpen checks that the directory opens with the given key provider URLs and still has the original data
+// key.
+func (d *sealedDir) mustOpen(urls ...string) *seal.Sealer {
 	d.t.Helper()
 	again := d.Directory
 	again.URLs = urls
 	s, err := again.Open(d.t.Context())
 	if err != nil {
-		d.t.Fatalf("it does not open: %v", err)
+		d.t.Fatalf("open the sealed directory: %v", err)
 	}
+
 	if got, err := s.Open(d.sealed, []byte("raft/1")); err != nil || string(got) != "the log" {
-		d.t.Fatalf("it opens to another data key: %q, %v", got, err)
+		d.t.Fatalf("decrypt the sample after reopening = %q, %v; want \"the log\" (the data key must not change)", got, err)
 	}
 	return s
 }
@@ -72,6 +74,7 @@ func (d *sealedDir) files() []string {
 	if err != nil {
 		d.t.Fatal(err)
 	}
+
 	var names []string
 	for _, e := range entries {
 		names = append(names, e.Name())
@@ -85,6 +88,7 @@ func (d *sealedDir) wraps() []string {
 	if err != nil {
 		d.t.Fatal(err)
 	}
+
 	var urls []string
 	for _, w := range wraps {
 		urls = append(urls, w.URL)
@@ -96,44 +100,50 @@ func TestRotationCreatesNewKeyAndKeepsDataKey(t *testing.T) {
 	t.Parallel()
 	d := newSealedDir(t, "file://seal.key")
 	key, stored := d.read("seal.key"), d.read(seal.FileName)
+
 	got, err := d.Rotate(t.Context(), nil)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	path := filepath.Join(d.Path, "seal.key")
 	want := &seal.Rotated{Opened: "file://seal.key", Wraps: []string{"file://seal.key"},
 		Replaced: []string{path}}
 	if diff := cmp.Diff(want, got); diff != "" {
 		t.Error(diff)
 	}
-	d.opens()
+
+	d.mustOpen()
 	if bytes.Equal(d.read("seal.key"), key) {
-		t.Error("the key is the old one")
+		t.Error("seal.key is unchanged after the rotation, want a new key")
 	}
 	if diff := cmp.Diff([]string{seal.FileName, "seal.key"}, d.files()); diff != "" {
-		t.Errorf("left behind: %s", diff)
+		t.Errorf("files after the rotation mismatch (-want +got):\n%s", diff)
 	}
+
 	if err := os.WriteFile(path, key, 0o600); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := d.Open(t.Context()); !fault.Is(err, fault.Invalid) {
-		t.Errorf("the old key still opens it: %v", err)
+		t.Errorf("Open with the old key: got error %v, want Invalid", err)
 	}
+
 	if err := os.WriteFile(filepath.Join(d.Path, seal.FileName), stored, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	d.opens() // as SECURITY.md says: whoever kept both the old key and the old seal.json has the data key
+	d.mustOpen() // as SECURITY.md says, the old key and the old seal.json together still reveal the data key
 }
 
 func TestKeyProvidersAreAddedAndRemoved(t *testing.T) {
 	t.Parallel()
 	elsewhere := seal.KeyFileURL(filepath.Join(t.TempDir(), "k"))
 	d := newSealedDir(t, "file://seal.key")
+
 	for _, step := range []struct {
-		name string
-		to   []string
-		open [][]string // each opens it alone
-		gone []string   // paths
+		name         string
+		to           []string
+		openWith     [][]string // each of these configurations opens the directory by itself
+		removedFiles []string   // files that the rotation must remove
 	}{
 		{"one more", []string{"file://seal.key", base64Key(7)}, [][]string{nil, {base64Key(7)}}, nil},
 		{"another order", []string{base64Key(7), "file://seal.key"}, [][]string{nil, {base64Key(7)}}, nil},
@@ -145,25 +155,27 @@ func TestKeyProvidersAreAddedAndRemoved(t *testing.T) {
 		if _, err := d.Rotate(t.Context(), step.to); err != nil {
 			t.Fatalf("%s: %v", step.name, err)
 		}
-		for _, urls := range step.open {
-			d.opens(urls...)
+
+		for _, urls := range step.openWith {
+			d.mustOpen(urls...)
 		}
 		if got := d.wraps(); len(got) != len(step.to) {
-			t.Errorf("%s: wraps %v", step.name, got)
+			t.Errorf("%s: wraps = %v, want %d", step.name, got, len(step.to))
 		}
-		for _, name := range step.gone {
+		for _, name := range step.removedFiles {
 			if slices.Contains(d.files(), name) {
-				t.Errorf("%s: %s is still there", step.name, name)
+				t.Errorf("%s: file %s still exists, want it removed", step.name, name)
 			}
 		}
 		d.URLs = step.to
 	}
+
 	if _, err := os.Stat(strings.TrimPrefix(elsewhere, "file://")); err != nil {
-		t.Errorf("a key file outside of the directory was removed: others may need it: %v", err)
+		t.Errorf("the key file outside the directory was removed, want it kept because others may need it: %v", err)
 	}
 }
 
-func TestEachOfSeveralKeyProvidersOpens(t *testing.T) {
+func TestAnySingleKeyProviderOpensDirectory(t *testing.T) {
 	t.Parallel()
 	urls := []string{"file://a.key", "file://b.key", base64Key(7)}
 	for _, order := range [][]int{{0, 1, 2}, {2, 1, 0}, {1, 2, 0}} {
@@ -171,6 +183,7 @@ func TestEachOfSeveralKeyProvidersOpens(t *testing.T) {
 		for _, i := range order {
 			made = append(made, urls[i])
 		}
+
 		for alone := range urls {
 			d := newSealedDir(t, made...)
 			for i, name := range []string{"a.key", "b.key"} {
@@ -180,13 +193,14 @@ func TestEachOfSeveralKeyProvidersOpens(t *testing.T) {
 					}
 				}
 			}
+
 			var configured []string
 			if alone == 2 {
 				configured = []string{urls[2]}
 			}
 			want := strings.SplitAfter(urls[alone], "base64key://")[0]
-			if got := d.opens(configured...).KeyProvider(); got != want {
-				t.Errorf("made in order %v: %s opened it, want %s", order, got, want)
+			if got := d.mustOpen(configured...).KeyProvider(); got != want {
+				t.Errorf("key providers in order %v: opened by %s, want %s", order, got, want)
 			}
 		}
 	}
@@ -195,41 +209,44 @@ func TestEachOfSeveralKeyProvidersOpens(t *testing.T) {
 func TestRotationByRootKeepsFileOwner(t *testing.T) {
 	t.Parallel()
 	if os.Geteuid() != 0 {
-		t.Skip("only root can give files away")
+		t.Skip("only root can change the owner of files")
 	}
+
 	d := newSealedDir(t, "file://seal.key")
 	for _, name := range []string{"", "seal.key", seal.FileName} {
 		if err := os.Chown(filepath.Join(d.Path, name), 12345, 12346); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	if _, err := d.Rotate(t.Context(), []string{"file://seal.key", "file://second.key"}); err != nil {
 		t.Fatal(err)
 	}
+
 	for _, name := range []string{"seal.key", "second.key", seal.FileName} {
 		info, err := os.Stat(filepath.Join(d.Path, name))
 		if err != nil {
 			t.Fatal(err)
 		}
 		if owner := info.Sys().(*syscall.Stat_t); owner.Uid != 12345 || owner.Gid != 12346 {
-			t.Errorf("%s belongs to %d:%d", name, owner.Uid, owner.Gid)
+			t.Errorf("owner of %s = %d:%d, want 12345:12346", name, owner.Uid, owner.Gid)
 		}
 	}
 }
 
-// brokenOpener is a service that does not answer.
+// brokenOpener is a key provider that always fails with Unavailable.
 type brokenOpener struct{ seal.Directory }
 
 func (brokenOpener) OpenKeeperURL(context.Context, *url.URL) (*secrets.Keeper, error) {
 	return nil, fault.New(fault.Unavailable, "the service hangs")
 }
 
-func TestAFailedRotationChangesNothing(t *testing.T) {
+func TestFailedRotationChangesNothing(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
-		to    []string
-		spoil func(d *sealedDir) error
-		want  fault.Kind
+		to      []string
+		prepare func(d *sealedDir) error
+		want    fault.Kind
 	}{
 		"a key provider that does not answer": {[]string{"file://seal.key", "file://new.key", "broken://k"}, nil,
 			fault.Unavailable},
@@ -245,82 +262,90 @@ func TestAFailedRotationChangesNothing(t *testing.T) {
 			t.Parallel()
 			d := newSealedDir(t, "file://seal.key")
 			d.Openers = map[string]secrets.KeeperURLOpener{"broken": brokenOpener{}}
-			if tc.spoil != nil {
-				if err := tc.spoil(d); err != nil {
+			if tc.prepare != nil {
+				if err := tc.prepare(d); err != nil {
 					t.Fatal(err)
 				}
 			}
+
 			key, stored, files := d.read("seal.key"), d.read(seal.FileName), d.files()
 			if _, err := d.Rotate(t.Context(), tc.to); !fault.Is(err, tc.want) {
-				t.Fatalf("%v: %v", fault.KindOf(err), err)
+				t.Fatalf("Rotate error kind = %v, want %v: %v", fault.KindOf(err), tc.want, err)
 			}
+
 			if !bytes.Equal(key, d.read("seal.key")) || !bytes.Equal(stored, d.read(seal.FileName)) {
-				t.Error("the seal changed")
+				t.Error("seal.key or seal.json changed in a failed rotation, want both unchanged")
 			}
 			if diff := cmp.Diff(files, d.files()); diff != "" {
-				t.Errorf("left behind: %s", diff)
+				t.Errorf("files after the failed rotation mismatch (-want +got):\n%s", diff)
 			}
 		})
 	}
 }
 
-func TestServiceURLContainsNoCredentials(t *testing.T) {
+func TestInvalidProviderURLErrorsOmitCredentials(t *testing.T) {
 	t.Parallel()
 	d := seal.Directory{Path: t.TempDir(), Openers: map[string]secrets.KeeperURLOpener{"broken": brokenOpener{}}}
+
 	for _, raw := range []string{"broken://ana:hunter2@k", "broken://hunter2@k", "broken://", "broken:///",
 		"broken://%zzhunter2", "rot13://ana:hunter2@k", "broken"} {
 		err := d.ValidURL(raw)
 		if !fault.Is(err, fault.Invalid) || strings.Contains(err.Error(), "hunter2") {
-			t.Errorf("%s: %v", raw, err)
+			t.Errorf("ValidURL(%s) = %v, want Invalid without the password", raw, err)
 		}
 		d.URLs = []string{raw}
 		if _, err := d.Create(t.Context()); !fault.Is(err, fault.Invalid) ||
 			strings.Contains(err.Error(), "hunter2") {
-			t.Errorf("%s: create: %v", raw, err)
+			t.Errorf("Create with URL %s: got error %v, want Invalid without the password", raw, err)
 		}
 	}
+
 	if err := d.ValidURL("broken://alias/k?region=eu-west-1"); err != nil {
 		t.Error(err)
 	}
 }
 
-func TestADirectoryThatDoesNotOpenIsNotRotated(t *testing.T) {
+func TestRotateFailsIfDirectoryCannotBeOpened(t *testing.T) {
 	t.Parallel()
 	d := newSealedDir(t, "file://seal.key")
 	stored := d.read(seal.FileName)
 	if err := os.WriteFile(filepath.Join(d.Path, "seal.key"), make([]byte, 32), 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	if _, err := d.Rotate(t.Context(), nil); !fault.Is(err, fault.Invalid) {
-		t.Errorf("%v", err)
+		t.Errorf("Rotate with the wrong key file: got error %v, want Invalid", err)
 	}
 	if !bytes.Equal(stored, d.read(seal.FileName)) {
-		t.Error("seal.json changed")
+		t.Error("seal.json changed in a failed rotation, want it unchanged")
 	}
 }
 
 func TestRotationsAreSerialized(t *testing.T) {
 	t.Parallel()
 	d := newSealedDir(t, "file://seal.key")
+
 	var once sync.Once
 	inside := seal.At(d.Directory, func(string) {
 		once.Do(func() {
 			if _, err := d.Rotate(t.Context(), nil); !fault.Is(err, fault.Conflict) {
-				t.Errorf("a second rotation during the first: %v", err)
+				t.Errorf("second rotation during the first: got error %v, want Conflict", err)
 			}
 		})
 	})
+
 	if _, err := inside.Rotate(t.Context(), nil); err != nil {
 		t.Fatal(err)
 	}
-	d.opens()
+	d.mustOpen()
 }
 
-// A node may start while its seal is rotated: between its reading of seal.json and of the key files both may
-// change.
-func TestADirectoryOpensWhileItIsRotated(t *testing.T) {
+// A node may start during a rotation, so seal.json and the key files can both change between the reads of
+// Open.
+func TestDirectoryOpensDuringConcurrentRotation(t *testing.T) {
 	t.Parallel()
 	d := newSealedDir(t, "file://a.key", "file://b.key")
+
 	done := make(chan error, 1)
 	go func() {
 		for range 50 {
@@ -331,6 +356,7 @@ func TestADirectoryOpensWhileItIsRotated(t *testing.T) {
 		}
 		done <- nil
 	}()
+
 	for {
 		select {
 		case err := <-done:
@@ -339,13 +365,13 @@ func TestADirectoryOpensWhileItIsRotated(t *testing.T) {
 			}
 			return
 		default:
-			d.opens()
+			d.mustOpen()
 		}
 	}
 }
 
-// killed is how a test has its own process rotate a directory and be killed at a step.
-type killed struct {
+// killedRotation tells a child test process which directory to rotate and at which step to kill itself.
+type killedRotation struct {
 	Path string   `json:"path"`
 	URLs []string `json:"urls"`
 	To   []string `json:"to"`
@@ -357,12 +383,14 @@ const killedEnv = "IAPMESH_TEST_KILLED_ROTATION"
 func TestKilledRotationChild(t *testing.T) {
 	text := os.Getenv(killedEnv)
 	if text == "" {
-		t.Skip("TestARotationSurvivesBeingKilledAnywhere runs this in a process of its own")
+		t.Skip("this helper runs only as a child process of TestRotationSurvivesKillAtEveryStep")
 	}
-	var k killed
+
+	var k killedRotation
 	if err := json.Unmarshal([]byte(text), &k); err != nil {
 		t.Fatal(err)
 	}
+
 	n := 0
 	d := seal.At(seal.Directory{Path: k.Path, URLs: k.URLs}, func(string) {
 		if n == k.At {
@@ -371,11 +399,12 @@ func TestKilledRotationChild(t *testing.T) {
 		}
 		n++
 	})
+
 	_, err := d.Rotate(t.Context(), k.To)
 	t.Fatalf("it was not killed: %v", err)
 }
 
-func TestARotationSurvivesBeingKilledAnywhere(t *testing.T) {
+func TestRotationSurvivesKillAtEveryStep(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct{ from, to, files []string }{
 		"a key file": {[]string{"file://seal.key"}, []string{"file://seal.key"},
@@ -397,61 +426,69 @@ func TestARotationSurvivesBeingKilledAnywhere(t *testing.T) {
 				t.Fatal(err)
 			}
 			if len(steps) < 2 {
-				t.Fatalf("steps %v: too few to be the whole", steps)
+				t.Fatalf("rotation steps = %v, want at least 2", steps)
 			}
+
 			for i, step := range steps {
 				d := newSealedDir(t, tc.from...)
-				d.rotateAndBeKilled(killed{d.Path, tc.from, tc.to, i})
+				d.rotateAndBeKilled(killedRotation{d.Path, tc.from, tc.to, i})
 				both := slices.Concat(tc.from, tc.to)
-				d.opens(both...)
-				// And killed in the same place once more, the leftovers of the first lying about.
+				d.mustOpen(both...)
+
+				// Kill a second rotation at the same step, while the files left by the first are still there.
 				d.URLs = both
-				d.rotateAndBeKilledOrNot(killed{d.Path, both, tc.to, i})
-				d.opens(both...)
-				// Killed after its wrap was dropped: nothing names it any more, so nobody can tell that it may go.
+				d.tryRotateAndBeKilled(killedRotation{d.Path, both, tc.to, i})
+				d.mustOpen(both...)
+
+				// If the process was killed after it dropped the wrap for a.key, nothing references that file any more,
+				// so no later rotation can tell that it may be deleted.
 				stale := ""
 				if !slices.Contains(d.wraps(), "file://a.key") {
 					stale = "a.key"
 				}
+
 				if _, err := d.Rotate(t.Context(), tc.to); err != nil {
-					t.Fatalf("killed at %q: the next rotation: %v", step, err)
+					t.Fatalf("after a kill at step %q, the next rotation failed: %v", step, err)
 				}
-				d.opens(tc.to...)
+				d.mustOpen(tc.to...)
 				if got := d.wraps(); len(got) != len(tc.to) {
-					t.Errorf("killed at %q: wraps %v", step, got)
+					t.Errorf("after a kill at step %q, wraps = %v, want %d", step, got, len(tc.to))
 				}
 				files := slices.DeleteFunc(d.files(), func(f string) bool { return f == stale })
 				if diff := cmp.Diff(tc.files, files); diff != "" {
-					t.Errorf("killed at %q: left behind: %s", step, diff)
+					t.Errorf("after a kill at step %q, files mismatch (-want +got):\n%s", step, diff)
 				}
 			}
 		})
 	}
 }
 
-func (d *sealedDir) rotateAndBeKilled(k killed) {
+func (d *sealedDir) rotateAndBeKilled(k killedRotation) {
 	d.t.Helper()
-	if !d.rotateAndBeKilledOrNot(k) {
+	if !d.tryRotateAndBeKilled(k) {
 		d.t.Fatalf("the rotation was not killed at step %d", k.At)
 	}
 }
 
-// rotateAndBeKilledOrNot reports whether the step came: the second rotation may have fewer.
-func (d *sealedDir) rotateAndBeKilledOrNot(k killed) bool {
+// tryRotateAndBeKilled rotates in a child process and reports whether the child reached the given step and
+// was killed. A second rotation may have fewer steps.
+func (d *sealedDir) tryRotateAndBeKilled(k killedRotation) bool {
 	d.t.Helper()
 	text, err := json.Marshal(k)
 	if err != nil {
 		d.t.Fatal(err)
 	}
+
 	cmd := exec.CommandContext(d.t.Context(), os.Args[0], "-test.run=^TestKilledRotationChild$")
 	cmd.Env = append(os.Environ(), killedEnv+"="+string(text))
 	out, err := cmd.CombinedOutput()
+
 	var exit *exec.ExitError
 	if errors.As(err, &exit) && exit.Sys().(syscall.WaitStatus).Signal() == syscall.SIGKILL {
 		return true
 	}
 	if !strings.Contains(string(out), "it was not killed: <nil>") {
-		d.t.Fatalf("the rotation to be killed: %v: %s", err, out)
+		d.t.Fatalf("the child process failed without being killed: %v: %s", err, out)
 	}
 	return false
 }
@@ -465,10 +502,12 @@ func FuzzFile(f *testing.F) {
 	if err != nil {
 		f.Fatal(err)
 	}
+
 	f.Add(good)
 	f.Add([]byte(`{"version":1,"wraps":[{"url":"awskms://alias/iapmesh?region=eu-west-1","wrapped":"AQID"}]}`))
 	f.Add([]byte(`{"version":1,"wraps":[{"url":"x","wrapped":""}]}`))
 	f.Add([]byte(`{"version":1,"wraps":null} {}`))
+
 	f.Fuzz(func(t *testing.T, in []byte) {
 		once, err := seal.ParseFile(in)
 		if err != nil {
@@ -476,12 +515,12 @@ func FuzzFile(f *testing.F) {
 		}
 		twice, err := seal.ParseFile(once)
 		if err != nil || !bytes.Equal(once, twice) {
-			t.Fatalf("written %s, read and written again %s: %v", once, twice, err)
+			t.Fatalf("seal.json encoded as %s, then after parsing as %s (error %v); want identical output", once, twice, err)
 		}
 	})
 }
 
-func TestKeyInPlaceOfItsPathIsNotShown(t *testing.T) {
+func TestErrorOmitsKeyGivenInsteadOfPath(t *testing.T) {
 	t.Parallel()
 	const key = "Xk3fT9aQ2bLm7ZpR4vN8cY1wHs6dEu0JgB5oKi-qAtw="
 

@@ -8,8 +8,9 @@ import (
 	"github.com/iapmesh/iapmesh/keyring/seal"
 )
 
-// A snapshot opens a recipient group by its own key alone, and in its own name and version alone.
-func TestARecipientGroupOpensFromASnapshot(t *testing.T) {
+// A recipient group in a snapshot opens only with the snapshot's own key, and only under the group's own
+// name and version.
+func TestRecipientGroupOpensFromSnapshot(t *testing.T) {
 	t.Parallel()
 	member, opening, stranger := newSealingKey(t), newSealingKey(t), newSealingKey(t)
 	a, key, err := seal.NewRecipientGroup("control", map[string][]byte{"n-1": member.PublicKey()},
@@ -21,6 +22,7 @@ func TestARecipientGroupOpensFromASnapshot(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	wrapped, err := seal.WrapForSnapshot(key, opening.PublicKey())
 	if err != nil {
 		t.Fatal(err)
@@ -30,27 +32,29 @@ func TestARecipientGroupOpensFromASnapshot(t *testing.T) {
 		t.Fatal(err)
 	}
 	if got, err := seal.OpenSecret(opened, secret); err != nil || string(got) != "seed" {
-		t.Errorf("%q, %v", got, err)
+		t.Errorf("OpenSecret with the group key from the snapshot = %q, %v; want \"seed\"", got, err)
 	}
+
 	for name, err := range map[string]error{
-		"another key":     second(seal.OpenFromSnapshot(stranger, "control", a.Version, wrapped)),
-		"another name":    second(seal.OpenFromSnapshot(opening, "proxies", a.Version, wrapped)),
-		"another version": second(seal.OpenFromSnapshot(opening, "control", a.Version+1, wrapped)),
-		"a member's key":  second(seal.OpenFromSnapshot(member, "control", a.Version, wrapped)),
+		"another key":     errorOf(seal.OpenFromSnapshot(stranger, "control", a.Version, wrapped)),
+		"another name":    errorOf(seal.OpenFromSnapshot(opening, "proxies", a.Version, wrapped)),
+		"another version": errorOf(seal.OpenFromSnapshot(opening, "control", a.Version+1, wrapped)),
+		"a member's key":  errorOf(seal.OpenFromSnapshot(member, "control", a.Version, wrapped)),
 	} {
 		if !fault.Is(err, fault.Denied) {
-			t.Errorf("%s: %v, want Denied", name, err)
+			t.Errorf("%s: OpenFromSnapshot returned error %v, want Denied", name, err)
 		}
 	}
+
 	if _, err := seal.WrapForSnapshot(key, []byte("short")); !fault.Is(err, fault.Invalid) {
-		t.Errorf("an opening key that is none: %v", err)
+		t.Errorf("WrapForSnapshot with a malformed public key: got error %v, want Invalid", err)
 	}
 	if _, err := seal.WrapForSnapshot(seal.GroupKey{}, opening.PublicKey()); !fault.Is(err, fault.Internal) {
-		t.Errorf("no key: %v", err)
+		t.Errorf("WrapForSnapshot with a zero group key: got error %v, want Internal", err)
 	}
 }
 
-func second[A any](_ A, err error) error { return err }
+func errorOf[A any](_ A, err error) error { return err }
 
 func newSealingKey(t *testing.T) seal.SealingKey {
 	t.Helper()

@@ -6,9 +6,9 @@ import (
 	"testing"
 )
 
-// The vectors of c2sp.org/XAES-256-GCM: the two halves of the subkey derivation (MSB of L clear and set) are
-// both among them.
-func TestXAESFollowsItsSpecification(t *testing.T) {
+// These are the test vectors of c2sp.org/XAES-256-GCM. They cover both branches of the subkey derivation
+// (MSB of L clear and set).
+func TestXAESMatchesSpecificationVectors(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		key  byte
@@ -24,14 +24,16 @@ func TestXAESFollowsItsSpecification(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			nonce := []byte("ABCDEFGHIJKLMNOPQRSTUVWX")
 			got := x.sealTo(nil, nonce, []byte("XAES-256-GCM"), []byte(tc.aad))
 			if hex.EncodeToString(got) != tc.want {
-				t.Errorf("sealed to %x, want %s", got, tc.want)
+				t.Errorf("sealTo = %x, want %s", got, tc.want)
 			}
+
 			back, err := x.openTo(nil, nonce, got, []byte(tc.aad))
 			if err != nil || string(back) != "XAES-256-GCM" {
-				t.Errorf("opened %q: %v", back, err)
+				t.Errorf("openTo = %q, %v; want the original plaintext", back, err)
 			}
 		})
 	}

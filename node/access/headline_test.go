@@ -8,7 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 )
 
-func TestHeadlineCountsPublicRoutesApart(t *testing.T) {
+func TestHeadlineSummarizesPublicRoutesSeparately(t *testing.T) {
 	t.Parallel()
 	ana := []Affected{{Name: "ana", Subject: "okta/ana"}}
 	got := new(comparison).summaries([]Effect{
@@ -16,11 +16,11 @@ func TestHeadlineCountsPublicRoutesApart(t *testing.T) {
 	}, "removes access to %s for %s", "limits access to %s for %s")
 	want := []string{"removes access to billing for 1 user", "removes access to status for anyone, without a sign-in"}
 	if !slices.Equal(got, want) {
-		t.Errorf("got %q, want %q", got, want)
+		t.Errorf("summaries = %q, want %q", got, want)
 	}
 }
 
-func TestAnExplanationSaysWhoEndedAConnection(t *testing.T) {
+func TestExplanationNamesWhoEndedConnection(t *testing.T) {
 	t.Parallel()
 	x := &explainer{current: new(meshInfo), Explanation: new(Explanation)}
 	x.choose([]Record{
@@ -29,13 +29,14 @@ func TestAnExplanationSaysWhoEndedAConnection(t *testing.T) {
 		{ID: "outcome", Record: audit.Record{Kind: audit.KindOutcome, Reason: "ended by admin/eve: why",
 			DecisionID: audit.ID{Node: "n", Seq: 1}}},
 	})
+
 	want := []string{"Later, the connection was ended by admin/eve: why"}
 	if x.Record.ID != "login" || !slices.Equal(x.Notes, want) {
-		t.Errorf("of record %s: %q", x.Record.ID, x.Notes)
+		t.Errorf("explained record = %s with notes %q, want the login record with notes %q", x.Record.ID, x.Notes, want)
 	}
 }
 
-func TestExplanationOfIdleTimeoutIsNoFailure(t *testing.T) {
+func TestIdleTimeoutIsNotExplainedAsFailure(t *testing.T) {
 	t.Parallel()
 	const reason = "ended by the idle timeout after 15 minutes of inactivity"
 	decision := audit.ID{Node: "near", Seq: 1}
@@ -53,7 +54,8 @@ func TestExplanationOfIdleTimeoutIsNoFailure(t *testing.T) {
 		x.headline("a rule allows it")
 
 		if !slices.Equal(x.Notes, []string{want}) || strings.Contains(x.Headline, "failed") {
-			t.Errorf("closed by %s: %q, with notes %q", node, x.Headline, x.Notes)
+			t.Errorf("closed by %s: headline %q, notes %q; want no failure in the headline and the note %q",
+				node, x.Headline, x.Notes, want)
 		}
 	}
 }

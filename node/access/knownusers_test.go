@@ -22,36 +22,37 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// countingLeader counts the users that it sends.
+// countingLeader is a fake leader that counts the users in its ListAccess responses.
 type countingLeader struct {
-	*leader
+	*fakeLeader
 	sent int
 }
 
 func (l *countingLeader) Invoke(ctx context.Context, method string, req, resp any, _ ...grpc.CallOption) error {
-	err := l.leader.Invoke(ctx, method, req, resp)
+	err := l.fakeLeader.Invoke(ctx, method, req, resp)
 	if list, ok := resp.(*iapmeshv1.ListAccessResponse); ok {
 		l.sent += len(list.Users)
 	}
 	return err
 }
 
-// remote returns a client like the CLI's.
+// remote returns a client that downloads users through the API, as the CLI does.
 func (l *countingLeader) remote() *access.Mesh {
 	m := l.client()
 	m.API = l
 	return m
 }
 
-// local returns a client like the console's. err is the error of its directory.
+// local returns a client that reads users from a local directory, as the console does. If err is not nil,
+// loading the directory fails with it.
 func (l *countingLeader) local(err error) *access.Mesh {
-	m, users := l.client(), directory.UsersOf(l.who)
+	m, users := l.client(), directory.UsersOf(l.lastSignIns)
 	m.API = directory.LocalConn{ClientConnInterface: l, View: l.view,
 		Directory: func(context.Context) (*directory.Users, error) { return users, err }}
 	return m
 }
 
-func TestPreviewDownloadsUsersOnlyIfItConcernsThem(t *testing.T) {
+func TestPreviewDownloadsUsersOnlyIfChangeAffectsThem(t *testing.T) {
 	t.Parallel()
 	const before = moreRoutes + `groups: [none]
 --- {kind: Route, name: site, hosts: [site.example.com], upstreams: [{url: "http://10.0.1.1"}], allow: [{anyone: true}]}
@@ -80,7 +81,7 @@ func TestPreviewDownloadsUsersOnlyIfItConcernsThem(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			l := &countingLeader{leader: company(t, before)}
+			l := &countingLeader{fakeLeader: leaderWithStaff(t, before)}
 			l.log.records = []audit.Record{l.allowed()}
 
 			change := l.dryRun(t, strings.Replace(before, tc.old, tc.next, 1))
@@ -89,23 +90,23 @@ func TestPreviewDownloadsUsersOnlyIfItConcernsThem(t *testing.T) {
 
 			want := 0
 			if tc.concerned {
-				want = len(l.who)
+				want = len(l.lastSignIns)
 			}
-			if l.sent != want || p.Users != len(l.who) {
-				t.Errorf("downloaded %d users, want %d; counted %d, want %d", l.sent, want, p.Users, len(l.who))
+			if l.sent != want || p.Users != len(l.lastSignIns) {
+				t.Errorf("downloaded %d users, want %d; counted %d, want %d", l.sent, want, p.Users, len(l.lastSignIns))
 			}
 			if !tc.concerned && (p.Headline != "No one was found to gain or lose access" || len(p.Notes) > 0) {
-				t.Errorf("%+v", p)
+				t.Errorf("preview = %+v, want no gain or loss of access and no notes", p)
 			}
 		})
 	}
 }
 
-func TestPreviewOfAServiceReplaysOnlyItsRequests(t *testing.T) {
+func TestPreviewOfServiceChangeReplaysOnlyItsRequests(t *testing.T) {
 	t.Parallel()
 	before := strings.Replace(routes, "[okta/finance]", "[okta/finance, service/jobs]", 1) +
 		"--- {kind: Service, name: backup, groups: [jobs]}\n--- {kind: Service, name: cron, groups: [jobs]}\n"
-	l := &countingLeader{leader: company(t, before)}
+	l := &countingLeader{fakeLeader: leaderWithStaff(t, before)}
 	l.log.records = []audit.Record{l.allowed(),
 		l.allowed(func(r *audit.Record) { r.Actor = audit.Actor{Subject: "service/backup"} })}
 
@@ -115,11 +116,12 @@ func TestPreviewOfAServiceReplaysOnlyItsRequests(t *testing.T) {
 
 	if p.Headline != "This change removes access to billing for 1 service" || p.Losses[0].Users[0].Requests != 1 ||
 		p.Requests != 1 || len(p.Notes) > 0 || strings.Contains(p.How, "known user") || l.sent > 0 {
-		t.Errorf("after downloading %d users: %+v", l.sent, p)
+		t.Errorf("downloaded %d users, preview = %+v; want no download, and one service with one request losing billing",
+			l.sent, p)
 	}
 }
 
-// variedCompany has users who differ in everything that a rule can read.
+// variedCompany returns a leader whose users differ in every attribute that a rule can read.
 func variedCompany(t *testing.T, yaml string) *countingLeader {
 	t.Helper()
 	l := newLeader(t, yaml, "okta/u13")
@@ -140,26 +142,26 @@ func variedCompany(t *testing.T, yaml string) *countingLeader {
 	for _, subject := range []string{"okta/u0", "okta/u1", "okta/u24", "okta/gone", "U0@example.com"} {
 		l.log.records = append(l.log.records, l.allowed(func(r *audit.Record) { r.Actor.Subject = subject }))
 	}
-	return &countingLeader{leader: l}
+	return &countingLeader{fakeLeader: l}
 }
 
-func TestPreviewFromTheDirectoryEqualsPreviewFromADownload(t *testing.T) {
+func TestPreviewFromDirectoryMatchesPreviewFromDownload(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 
 	const all = "allow: [{authenticated: true}]"
 	forbid := func(test string) string {
-		return reviewed(all, "forbid (principal is User, action, resource) when { principal has email && "+test+" };")
+		return billingConfig(all, "forbid (principal is User, action, resource) when { principal has email && "+test+" };")
 	}
 	configs := map[string]string{
-		"everyone":  reviewed(all, ""),
-		"groups":    reviewed("allow: [{groups: [okta/eng]}], deny: [{groups: [okta/finance]}]", ""),
-		"domains":   reviewed("allow: [{domains: [example.org]}]", ""),
-		"names":     reviewed(all+", deny: [{emails: [u1@example.com, u5@example.com]}, {users: [okta/u7]}]", ""),
-		"temporary": reviewed("allow: [{groups: [temporary/root, okta/finance]}]", ""),
-		"requesters": strings.Replace(reviewed("allow: [{groups: [temporary/root, okta/finance]}]", ""),
+		"everyone":  billingConfig(all, ""),
+		"groups":    billingConfig("allow: [{groups: [okta/eng]}], deny: [{groups: [okta/finance]}]", ""),
+		"domains":   billingConfig("allow: [{domains: [example.org]}]", ""),
+		"names":     billingConfig(all+", deny: [{emails: [u1@example.com, u5@example.com]}, {users: [okta/u7]}]", ""),
+		"temporary": billingConfig("allow: [{groups: [temporary/root, okta/finance]}]", ""),
+		"requesters": strings.Replace(billingConfig("allow: [{groups: [temporary/root, okta/finance]}]", ""),
 			"[okta/eng, okta/auditors]", "[okta/auditors]", 1),
-		"provider": strings.Replace(reviewed(all, ""), "identity_providers: [okta]", "identity_providers: [google]", 1),
+		"provider": strings.Replace(billingConfig(all, ""), "identity_providers: [okta]", "identity_providers: [google]", 1),
 		"pattern":  forbid(`principal.email like "*1@*"`),
 		"opaque":   forbid(`[principal.email].contains("u1@example.com")`),
 	}
@@ -167,7 +169,7 @@ func TestPreviewFromTheDirectoryEqualsPreviewFromADownload(t *testing.T) {
 	const ssh = `upstreams: [{url: "ssh://10.0.0.5:22", host_key: ssh-ed25519 ` +
 		`AAAAC3NzaC1lZDI1NTE5AAAAIOMqqnkVzrm0SdG6UOoqKLsabgH5C9okWi0dh2l9GKJl}], ssh: {personal_accounts: `
 	for name, source := range map[string]string{"by address": "domain: example.com", "by claim": "claim: login"} {
-		configs["accounts "+name] = strings.Replace(reviewed("allow: [{authenticated: true, accounts: [(own)]}]", ""),
+		configs["accounts "+name] = strings.Replace(billingConfig("allow: [{authenticated: true, accounts: [(own)]}]", ""),
 			`upstreams: [{url: "http://10.0.0.5"}]`, ssh+"{provider: okta, "+source+"}}", 1)
 	}
 
@@ -180,13 +182,14 @@ func TestPreviewFromTheDirectoryEqualsPreviewFromADownload(t *testing.T) {
 				l.sent = 0
 				got, err := l.local(nil).Preview(t.Context(), change, access.RequestsDecided)
 				if err != nil || l.sent > 0 {
-					t.Fatalf("to %s: %v, after downloading %d users", to, err, l.sent)
+					t.Fatalf("preview of the change to %s: error %v, %d users downloaded; want no error and no download",
+						to, err, l.sent)
 				}
 
 				want, err := l.remote().Preview(t.Context(), change, access.RequestsDecided)
 				must.Do(t, err)
 				if d := cmp.Diff(want, got); d != "" {
-					t.Errorf("to %s (-download +directory):\n%s", to, d)
+					t.Errorf("preview of the change to %s mismatch (-download +directory):\n%s", to, d)
 				}
 			}
 		})
@@ -195,19 +198,21 @@ func TestPreviewFromTheDirectoryEqualsPreviewFromADownload(t *testing.T) {
 
 func TestPreviewDownloadsUsersIfTheDirectoryIsUnavailable(t *testing.T) {
 	t.Parallel()
-	l := &countingLeader{leader: company(t, routes)}
+	l := &countingLeader{fakeLeader: leaderWithStaff(t, routes)}
 	change := l.dryRun(t, strings.Replace(routes, "okta/finance", "okta/hr", 1))
 
 	p, err := l.local(fault.New(fault.Unavailable, "still loading")).Preview(t.Context(), change, 0)
-	if err != nil || l.sent != len(l.who) || len(p.Losses) != 1 || len(p.Losses[0].Users) != 1 {
-		t.Errorf("after downloading %d users: %+v, %v", l.sent, p, err)
+	if err != nil || l.sent != len(l.lastSignIns) || len(p.Losses) != 1 || len(p.Losses[0].Users) != 1 {
+		t.Errorf("downloaded %d users, preview = %+v, error %v; want all users downloaded and one user losing one route",
+			l.sent, p, err)
 	}
 }
 
-// allUsersLose returns a mesh with some users in ten groups each, and a change that denies them all.
+// allUsersLose returns a leader with the given number of users, each in ten groups, and a change that
+// denies them all.
 func allUsersLose(t testing.TB, users int) (*countingLeader, *iapmeshv1.ApplyResponse) {
 	const allow = "allow: [{groups: [okta/staff]}]"
-	l := newLeader(t, reviewed(allow, ""))
+	l := newLeader(t, billingConfig(allow, ""))
 	for i := range users {
 		groups := []string{"okta/staff"}
 		for g := range 9 {
@@ -216,7 +221,7 @@ func allUsersLose(t testing.TB, users int) (*countingLeader, *iapmeshv1.ApplyRes
 		l.signIn(fmt.Sprintf("u%06d@example.com", i),
 			identity.Identity{Subject: fmt.Sprintf("okta/%x", uint32(i)*2654435761), Groups: groups})
 	}
-	return &countingLeader{leader: l}, l.dryRun(t, reviewed(allow+", deny: [{domains: [example.com]}]", ""))
+	return &countingLeader{fakeLeader: l}, l.dryRun(t, billingConfig(allow+", deny: [{domains: [example.com]}]", ""))
 }
 
 // Reading or classifying a user's identity takes about ten allocations, and listing the user takes one.
@@ -229,25 +234,25 @@ func TestPreviewFromTheDirectoryReadsOneUserOfEachClass(t *testing.T) {
 		return testing.AllocsPerRun(1, func() {
 			p, err := m.Preview(t.Context(), change, 0)
 			if err != nil || len(p.Losses[0].Users) != users {
-				t.Fatal(p, err)
+				t.Fatalf("Preview = %v, %v; want all %d users to lose access", p, err, users)
 			}
 		})
 	}
 
 	if perUser := (allocations(3000) - allocations(1000)) / 2000; perUser > 2 {
-		t.Errorf("%.1f allocations for each further user, want at most 2", perUser)
+		t.Errorf("Preview makes %.1f allocations for each additional user, want at most 2", perUser)
 	}
 }
 
-// BenchmarkPreviewAllUsersLose is the part of the console's largest preview that grows with the users.
-// Budget: 1 s, which is half the target of the whole page (targetPreview in e2e/bench).
+// BenchmarkPreviewAllUsersLose measures the part of the console's largest preview that grows with the
+// number of users. Its budget is 1 s, half the target for the whole page (targetPreview in e2e/bench).
 func BenchmarkPreviewAllUsersLose(b *testing.B) {
 	l, change := allUsersLose(b, 200_000)
 	m := l.local(nil)
 	for b.Loop() {
 		p, err := m.Preview(b.Context(), change, 0)
 		if err != nil || !strings.HasPrefix(p.Losses[0].Who(), "200000 users") {
-			b.Fatal(err, p.Losses[0].Who())
+			b.Fatalf("Preview: error %v, affected %q; want 200000 users", err, p.Losses[0].Who())
 		}
 	}
 }

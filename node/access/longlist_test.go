@@ -15,8 +15,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// listing is a mesh with a route for the users from first to last.
-func listing(first, last int) string {
+// emailListConfig returns a configuration with one route that allows the email addresses numbered first to
+// last.
+func emailListConfig(first, last int) string {
 	var yaml strings.Builder
 	yaml.WriteString(settings + "---\nkind: Route\nname: hr\nhosts: [hr.example.com]\nanswer: {status: 200}\n" +
 		"identity_providers: [okta]\nallow:\n- emails:\n")
@@ -26,23 +27,25 @@ func listing(first, last int) string {
 	return yaml.String()
 }
 
-// listed is a leader at which all users of the list have signed in.
-func listed(t testing.TB, users int) *leader {
+// leaderWithListedUsers returns a leader whose route lists the given number of users, all of whom have
+// signed in.
+func leaderWithListedUsers(t testing.TB, users int) *fakeLeader {
 	t.Helper()
-	l := newLeader(t, listing(1, users))
+	l := newLeader(t, emailListConfig(1, users))
 	for i := 1; i <= users; i++ {
 		l.signIn(fmt.Sprintf("first.last%d@example.com", i), identity.Identity{Subject: fmt.Sprint("okta/", i)})
 	}
 	return l
 }
 
-func TestPreviewOfALongList(t *testing.T) {
+func TestPreviewOfLongEmailListNeedsFewRequests(t *testing.T) {
 	t.Parallel()
-	l := listed(t, 1000)
-	p, err := l.client().Preview(t.Context(), l.dryRun(t, listing(2, 1001)), 0)
+	l := leaderWithListedUsers(t, 1000)
+	p, err := l.client().Preview(t.Context(), l.dryRun(t, emailListConfig(2, 1001)), 0)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	const example, reason = "GET hr.example.com/", "with a listed email address"
 	gains := []access.Effect{{Route: "hr", Before: "no", After: reason, BeforeLines: "no", AfterLines: reason,
 		Example: example,
@@ -51,28 +54,30 @@ func TestPreviewOfALongList(t *testing.T) {
 		Example: example,
 		Anybody: []string{}, // a known user is listed only once
 		Users:   []access.Affected{{Name: "first.last1@example.com", Subject: "okta/1"}}}}
+
 	if diff := cmp.Diff([][]access.Effect{gains, losses, nil}, [][]access.Effect{p.Gains, p.Losses, p.Unclear}); diff != "" {
-		t.Errorf("(-want +got):\n%s", diff)
+		t.Errorf("gains, losses and unclear effects mismatch (-want +got):\n%s", diff)
 	}
 	if p.Cases > 100 {
-		t.Errorf("%d test requests: users who are in the same lists need them only once", p.Cases)
+		t.Errorf("Preview made %d test requests, want at most 100 because users in the same lists share their requests",
+			p.Cases)
 	}
 }
 
-// BenchmarkDiffOfAddresses is the work of "iapmesh diff" after the leader's dry run.
-// Budget: linear in the number of addresses.
+// BenchmarkDiffOfAddresses measures the work of "iapmesh diff" after the leader's dry run. Budget: linear
+// in the number of addresses.
 func BenchmarkDiffOfAddresses(b *testing.B) {
 	for _, n := range []int{1000, 10_000} {
-		for name, after := range map[string]string{"one more": listing(1, n+1), "all others": listing(n+1, 2*n)} {
+		for name, after := range map[string]string{"one more": emailListConfig(1, n+1), "all others": emailListConfig(n+1, 2*n)} {
 			b.Run(fmt.Sprint(n, "/", name), func(b *testing.B) {
-				l := listed(b, n)
+				l := leaderWithListedUsers(b, n)
 				benchmarkDiff(b, l, l.dryRun(b, after))
 			})
 		}
 	}
 }
 
-func benchmarkDiff(b *testing.B, l *leader, dryRun *iapmeshv1.ApplyResponse) {
+func benchmarkDiff(b *testing.B, l *fakeLeader, dryRun *iapmeshv1.ApplyResponse) {
 	reportCPU(b, func() {
 		for _, ch := range dryRun.Changes {
 			if _, err := resource.Diff(ch.Before, ch.After); err != nil {
@@ -94,6 +99,7 @@ func reportCPU(b *testing.B, run func()) {
 		}
 		return time.Duration(u.Utime.Nano() + u.Stime.Nano())
 	}
+
 	began := cpuTime()
 	for b.Loop() {
 		run()

@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-func TestNeverWarnsIfItPassesOnlyBySpelling(t *testing.T) {
+func TestNeverTestWarnsAboutLikelyMisspelling(t *testing.T) {
 	t.Parallel()
 	for _, tc := range []struct{ protocol, rule, never, want string }{
 		{"web", "paths: [/admin/users/]", "path: /admin", `path "/admin/" instead of "/admin"`},
@@ -43,7 +43,8 @@ func TestNeverWarnsIfItPassesOnlyBySpelling(t *testing.T) {
 
 		got := config.Policy.RunTestsBy(tests, target.ForTests(config))[0]
 		if !got.Pass || got.NotProven != "" || !strings.Contains(got.Warning, tc.want) || tc.want == "" && got.Warning != "" {
-			t.Errorf("%s with %s: %+v, want the warning %q", tc.never, tc.rule, got, tc.want)
+			t.Errorf("never test {%s} with rule {%s} = %+v, want a proven pass with the warning %q",
+				tc.never, tc.rule, got, tc.want)
 		}
 	}
 }

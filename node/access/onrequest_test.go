@@ -11,8 +11,10 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// reviewed has a group that eve and aud may ask for, and one that eve, ana and the blocked mallory can take.
-func reviewed(rules, policy string) string {
+// billingConfig returns a configuration with a billing route that has the given rules, an optional Cedar
+// policy, and two temporary groups. Users eve and aud may request the group root. Users eve, ana and the
+// blocked mallory may activate the group fire without approval.
+func billingConfig(rules, policy string) string {
 	yaml := settings + `---
 {kind: TemporaryGroup, name: root, requesters: [okta/eng, okta/auditors], approvers: [okta/finance], max: 4h}
 ---
@@ -22,12 +24,12 @@ func reviewed(rules, policy string) string {
 {kind: Route, name: billing, hosts: [billing.example.com], upstreams: [{url: "http://10.0.0.5"}],
  identity_providers: [okta], ` + rules + "}\n"
 	if policy != "" {
-		yaml += cedar + policy + "\n"
+		yaml += cedarPolicyPrefix + policy + "\n"
 	}
 	return yaml
 }
 
-func TestAReviewCountsWhoCanTakeAccess(t *testing.T) {
+func TestReviewCountsUsersWhoCanGetTemporaryAccess(t *testing.T) {
 	t.Parallel()
 	const (
 		nobody   = "0 of 4 known users can access billing"
@@ -65,7 +67,8 @@ func TestAReviewCountsWhoCanTakeAccess(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			resp := company(t, reviewed(tc.rules, tc.policy)).ask(t, &iapmeshv1.ListAccessRequest{Route: "billing"})
+			resp := leaderWithStaff(t, billingConfig(tc.rules, tc.policy)).listAccess(t, &iapmeshv1.ListAccessRequest{Route: "billing"})
+
 			got := []string{access.RouteHeadline("billing", resp)}
 			for _, r := range resp.OnRequest.GetRequesters() {
 				line := fmt.Sprintf("%s takes %s, asks %s", strings.TrimPrefix(r.Subject, "okta/"), r.AtOnce, r.OnApproval)
@@ -74,6 +77,7 @@ func TestAReviewCountsWhoCanTakeAccess(t *testing.T) {
 				}
 				got = append(got, line)
 			}
+
 			if diff := cmp.Diff(tc.want, got); diff != "" {
 				t.Error(diff)
 			}
@@ -81,13 +85,15 @@ func TestAReviewCountsWhoCanTakeAccess(t *testing.T) {
 	}
 }
 
-func TestAReviewNamesTheGroupsAndCountsBeyondItsLimit(t *testing.T) {
+func TestReviewListsTemporaryGroupsAndCountsPastLimit(t *testing.T) {
 	t.Parallel()
-	l := company(t, reviewed("allow: [{groups: [temporary/fire, temporary/root], mfa: 5m}]", ""))
-	on := l.ask(t, &iapmeshv1.ListAccessRequest{Route: "billing", Limit: 1}).OnRequest
+	l := leaderWithStaff(t, billingConfig("allow: [{groups: [temporary/fire, temporary/root], mfa: 5m}]", ""))
+	on := l.listAccess(t, &iapmeshv1.ListAccessRequest{Route: "billing", Limit: 1}).OnRequest
 	if len(on.Requesters) != 1 || on.WithoutApproval != 2 || on.WithApproval != 1 {
-		t.Errorf("with a limit of 1: %v", on)
+		t.Errorf("OnRequest with a limit of 1 = %v, want 1 requester listed, 2 counted without approval and 1 with approval",
+			on)
 	}
+
 	var got []string
 	for _, g := range on.Groups {
 		got = append(got, fmt.Sprint(g.Name, g.Requesters, access.ApprovalText(g), " ", g.Max.AsDuration()))
@@ -97,8 +103,10 @@ func TestAReviewNamesTheGroupsAndCountsBeyondItsLimit(t *testing.T) {
 	if diff := cmp.Diff(want, got); diff != "" {
 		t.Error(diff)
 	}
-	reason := l.ask(t, &iapmeshv1.ListAccessRequest{User: "okta/eve"}).Access[0].Reason
+
+	reason := l.listAccess(t, &iapmeshv1.ListAccessRequest{User: "okta/eve"}).Access[0].Reason
 	if !strings.HasSuffix(reason, "; they can activate temporary/fire immediately, without approval; they can request temporary/root") {
-		t.Errorf("eve's own review: %s", reason)
+		t.Errorf("reason for eve = %q, want it to say that she can activate temporary/fire and request temporary/root",
+			reason)
 	}
 }

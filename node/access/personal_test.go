@@ -15,7 +15,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// personalRules are the ways to give each person an account or a tool of their own. # is their number.
+// personalRules lists the kinds of rule that give each person their own account or tool. # stands for the
+// person's number.
 var personalRules = map[string]string{
 	"addresses": "{emails: [u#@example.com], accounts: [u#]}",
 	"users":     "{users: [okta/u#], accounts: [u#]}",
@@ -25,25 +26,29 @@ var personalRules = map[string]string{
 	"tools":     "{emails: [u#@example.com], tools: [u#]}",
 }
 
-// personal is a mesh with a route that has this rule for the people from first to last, and more rules.
-func personal(rule string, first, last int, more string) string {
+// personalConfig returns a configuration whose route repeats rule for the people numbered first to last.
+// The YAML in more is appended to the route.
+func personalConfig(rule string, first, last int, more string) string {
 	var accounts, rules []string
 	for i := first; i <= last; i++ {
 		accounts, rules = append(accounts, fmt.Sprint("u", i)), append(rules, strings.ReplaceAll(rule, "#", fmt.Sprint(i)))
 	}
+
 	protocol := `upstreams: [{url: "postgres://10.0.0.7:5432"}]` + "\npostgres: {accounts: {" +
 		strings.Join(accounts, ": s, ") + ": s}}"
 	if strings.Contains(rule, "tools") {
 		protocol = "upstreams: [{url: http://10.0.0.7}]\nmcp: {}"
 	}
+
 	return settings + "---\nkind: Route\nname: own\nhosts: [own.example.com]\nidentity_providers: [okta]\n" +
 		protocol + "\nallow: [" + strings.Join(rules, ", ") + "]\n" + more
 }
 
-// withPersonalRules is a leader at which so many people have such a rule, and have signed in.
-func withPersonalRules(t testing.TB, rule string, people int) *leader {
+// withPersonalRules returns a leader with the given number of people, each of whom has their own rule and
+// has signed in.
+func withPersonalRules(t testing.TB, rule string, people int) *fakeLeader {
 	t.Helper()
-	l := newLeader(t, personal(rule, 1, people, ""))
+	l := newLeader(t, personalConfig(rule, 1, people, ""))
 	for i := 1; i <= people; i++ {
 		l.signIn(fmt.Sprintf("u%d@example.com", i),
 			identity.Identity{Subject: fmt.Sprint("okta/u", i), Groups: []string{fmt.Sprint("okta/g", i)}})
@@ -60,8 +65,8 @@ func subjectsOf(effects []access.Effect) (subjects []string) {
 	return subjects
 }
 
-// Allocations stand for the work within a decision. They are counted for the whole process, so this test is
-// not parallel.
+// The number of allocations is a proxy for the work within each decision. Allocations are counted for the
+// whole process, so this test is not parallel.
 func TestDiffGrowsLinearlyWithPersonalRules(t *testing.T) {
 	tier.LongWithoutRace(t)
 
@@ -69,7 +74,8 @@ func TestDiffGrowsLinearlyWithPersonalRules(t *testing.T) {
 		rule := personalRules[name]
 		measure := func(people int) (cases, allocations float64) {
 			l := withPersonalRules(t, rule, people)
-			change := l.dryRun(t, personal(rule, 2, people+1, "")) // so each rule gets another id
+			change := l.dryRun(t, personalConfig(rule, 2, people+1, "")) // shifting the range gives every rule a different ID
+
 			var p *access.Preview
 			allocations = testing.AllocsPerRun(1, func() {
 				var err error
@@ -77,17 +83,20 @@ func TestDiffGrowsLinearlyWithPersonalRules(t *testing.T) {
 					t.Fatal(err)
 				}
 			})
+
 			if lost := subjectsOf(p.Losses); !slices.Equal(lost, []string{"okta/u1"}) || len(p.Gains) == 0 ||
 				len(p.Gains[0].Anybody) == 0 || len(p.Unclear) > 0 {
-				t.Errorf("%s, %d people: %q", name, people, effects(p))
+				t.Errorf("%s, %d people: effects = %q, want only okta/u1 to lose access, a gain for the new person, and nothing unclear",
+					name, people, effects(p))
 			}
 			return float64(p.Cases), allocations
 		}
+
 		cases, allocations := measure(40)
 		moreCases, moreAllocations := measure(160)
 		if moreCases > 4.5*cases || moreAllocations > 4.5*allocations {
-			t.Errorf("%s: for 4 times the people, %.1f times the test requests and %.1f times the allocations", name,
-				moreCases/cases, moreAllocations/allocations)
+			t.Errorf("%s: 4 times the people take %.1f times the test requests and %.1f times the allocations, want at most 4.5 times each",
+				name, moreCases/cases, moreAllocations/allocations)
 		}
 	}
 }
@@ -96,21 +105,23 @@ func TestDiffFindsEachPersonAmongMany(t *testing.T) {
 	t.Parallel()
 	rule := personalRules["addresses"]
 	l := withPersonalRules(t, rule, 120)
-	p, err := l.client().Preview(t.Context(), l.dryRun(t, personal(rule, 1, 120, "deny: [{accounts: [u7, u11*]}]")), 0)
+
+	p, err := l.client().Preview(t.Context(), l.dryRun(t, personalConfig(rule, 1, 120, "deny: [{accounts: [u7, u11*]}]")), 0)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	want := []string{"okta/u11", "okta/u7"}
 	for i := range 10 {
 		want = append(want, fmt.Sprint("okta/u11", i))
 	}
 	slices.Sort(want)
 	if got := slices.Sorted(slices.Values(subjectsOf(p.Losses))); !slices.Equal(got, want) || len(p.Gains) > 0 {
-		t.Errorf("%q", effects(p))
+		t.Errorf("effects = %q, want no gains and losses for %v", effects(p), want)
 	}
 }
 
-func TestDiffFindsTheLastOfThousandsOfTools(t *testing.T) {
+func TestDiffFindsRemovedToolAmongThousands(t *testing.T) {
 	t.Parallel()
 	with := func(tools int) string {
 		names := make([]string, tools)
@@ -119,20 +130,21 @@ func TestDiffFindsTheLastOfThousandsOfTools(t *testing.T) {
 		}
 		return strings.Replace(toolRoutes, "search, get_*", strings.Join(names, ", "), 1)
 	}
-	l := company(t, with(2500))
+
+	l := leaderWithStaff(t, with(2500))
 	p, err := l.client().Preview(t.Context(), l.dryRun(t, with(2499)), 0)
 	if err != nil || len(p.Losses) != 1 || !strings.HasSuffix(p.Losses[0].Example, "t2499") || p.Cases > 100 {
-		t.Errorf("%+v, %v", p, err)
+		t.Errorf("Preview = %+v, %v; want one loss, for the tool t2499, with at most 100 test requests", p, err)
 	}
 }
 
-// endingContext ends when it has been asked so many times.
-type endingContext struct {
+// countdownContext reports DeadlineExceeded once Err has been called more than left times.
+type countdownContext struct {
 	context.Context
 	left int
 }
 
-func (c *endingContext) Err() error {
+func (c *countdownContext) Err() error {
 	c.left--
 	if c.left < 0 {
 		return context.DeadlineExceeded
@@ -140,41 +152,43 @@ func (c *endingContext) Err() error {
 	return nil
 }
 
-func TestDiffGivesNoPartialAnswerWhenItsTimeIsOver(t *testing.T) {
+func TestDiffReturnsNoPartialResultAfterDeadline(t *testing.T) {
 	t.Parallel()
-	l := company(t, accountRoutes)
+	l := leaderWithStaff(t, accountRoutes)
 	change := l.dryRun(t, strings.Replace(accountRoutes, "[r*]", "[owner]", 1))
-	whole := &endingContext{t.Context(), 1 << 20}
+
+	whole := &countdownContext{t.Context(), 1 << 20}
 	p, err := l.client().Preview(whole, change, 0)
-	asked := 1<<20 - whole.left
-	if err != nil || asked <= p.Cases {
-		t.Fatalf("it looks at the time %d times: %+v, %v", asked, p, err)
+	deadlineChecks := 1<<20 - whole.left
+	if err != nil || deadlineChecks <= p.Cases {
+		t.Fatalf("Preview checked the deadline %d times, want more often than it has test requests: %+v, %v", deadlineChecks, p, err)
 	}
-	for left := range asked {
-		if p, err := l.client().Preview(&endingContext{t.Context(), left}, change, 0); !fault.Is(err, fault.Unavailable) {
-			t.Fatalf("after %d of %d steps: %+v, %v", left, asked, p, err)
+
+	for left := range deadlineChecks {
+		if p, err := l.client().Preview(&countdownContext{t.Context(), left}, change, 0); !fault.Is(err, fault.Unavailable) {
+			t.Fatalf("deadline after %d of %d checks: Preview = %+v, %v; want Unavailable", left, deadlineChecks, p, err)
 		}
 	}
 }
 
-func TestAccessNeedsAnAccountThatTheRouteLists(t *testing.T) {
+func TestAccessRequiresAccountListedInRoute(t *testing.T) {
 	t.Parallel()
-	l := company(t, strings.Replace(accountRoutes, "[r*]", "[gone]", 1))
-	row := l.ask(t, &iapmeshv1.ListAccessRequest{User: "okta/ana", Route: "orders"}).Access[0]
+	l := leaderWithStaff(t, strings.Replace(accountRoutes, "[r*]", "[gone]", 1))
+	row := l.listAccess(t, &iapmeshv1.ListAccessRequest{User: "okta/ana", Route: "orders"}).Access[0]
 	if row.Answer != iapmeshv1.AccessAnswer_ACCESS_ANSWER_NO || row.Now ||
 		row.Reason != "refused: the policies allow none of postgres.accounts" {
-		t.Errorf("%v", row)
+		t.Errorf("access = %v, want it refused because the policies allow none of postgres.accounts", row)
 	}
 }
 
-// BenchmarkDiffOfPersonalAccounts is the work of "iapmesh diff" for one more person, after the leader's dry run.
-// Budget: linear in the number of people, as long as few rules apply to each.
+// BenchmarkDiffOfPersonalAccounts measures the work of "iapmesh diff" for one more person, after the
+// leader's dry run. Budget: linear in the number of people, as long as few rules apply to each.
 func BenchmarkDiffOfPersonalAccounts(b *testing.B) {
 	for _, name := range []string{"addresses", "tools"} {
 		for _, people := range []int{100, 400, 1600} {
 			b.Run(fmt.Sprint(name, "/", people), func(b *testing.B) {
 				l := withPersonalRules(b, personalRules[name], people)
-				benchmarkDiff(b, l, l.dryRun(b, personal(personalRules[name], 1, people+1, "")))
+				benchmarkDiff(b, l, l.dryRun(b, personalConfig(personalRules[name], 1, people+1, "")))
 			})
 		}
 	}

@@ -19,8 +19,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// dryRun is what the leader would answer if the configuration were to become this one.
-func (l *leader) dryRun(t testing.TB, yaml string) *iapmeshv1.ApplyResponse {
+// dryRun returns the response that the leader would give to a dry run of the given configuration.
+func (l *fakeLeader) dryRun(t testing.TB, yaml string) *iapmeshv1.ApplyResponse {
 	t.Helper()
 	out := &iapmeshv1.ApplyResponse{ManifestDigest: newMesh(t, yaml).view.Config.Digest[:]}
 	changes := map[string]*iapmeshv1.ResourceChange{}
@@ -36,10 +36,12 @@ func (l *leader) dryRun(t testing.TB, yaml string) *iapmeshv1.ApplyResponse {
 			ch.Action = "unchanged"
 		}
 	}
+
 	return out
 }
 
-// effects writes down a preview: + for a gain, - for a loss, ? if it is not clear.
+// effects renders a preview as its headline and one line for each effect: + for a gain, - for a loss, ? if
+// it is unclear.
 func effects(p *access.Preview) []string {
 	out := []string{p.Headline}
 	for i, list := range [][]access.Effect{p.Gains, p.Losses, p.Unclear} {
@@ -50,7 +52,7 @@ func effects(p *access.Preview) []string {
 	return out
 }
 
-func company(t *testing.T, yaml string) *leader {
+func leaderWithStaff(t *testing.T, yaml string) *fakeLeader {
 	t.Helper()
 	l := newLeader(t, yaml, "okta/mallory")
 	for name, groups := range map[string][]string{"ana": {"okta/finance"}, "aud": {"okta/auditors"}, "eve": {"okta/eng"},
@@ -60,15 +62,16 @@ func company(t *testing.T, yaml string) *leader {
 	return l
 }
 
-const cedar = "---\nkind: Policy\nname: p\ncedar: |\n  @id(\"p\") "
+const cedarPolicyPrefix = "---\nkind: Policy\nname: p\ncedar: |\n  @id(\"p\") "
 
-const denyInvoicePDFs = cedar + `forbid (principal, action in Action::"http", resource == Route::"billing") ` +
+const denyInvoicePDFs = cedarPolicyPrefix + `forbid (principal, action in Action::"http", resource == Route::"billing") ` +
 	`when { context.http.path like "/inv*7*" && context.http.path like "/*ces/*.pdf" };` + "\n"
 
 func TestPreview(t *testing.T) {
 	t.Parallel()
 	const before = moreRoutes + "groups: [none]\n"
 	replace := func(old, next string) string { return strings.Replace(before, old, next, 1) }
+
 	for name, tc := range map[string]struct {
 		after string
 		want  []string
@@ -118,12 +121,12 @@ func TestPreview(t *testing.T) {
 			"This change removes access to 2 routes for 1 service",
 			"-menu: 1 service: service/backup: GET menu.example.com/",
 			"-vault: 1 service: service/backup: GET vault.example.com/"}},
-		"a policy for all routes": {before + cedar + `forbid (principal == User::"okta/eve", action, resource);` + "\n", []string{
+		"a policy for all routes": {before + cedarPolicyPrefix + `forbid (principal == User::"okta/eve", action, resource);` + "\n", []string{
 			"This change removes access to 3 routes for 1 user",
 			"-db: 1 user: eve@example.com: CONNECT db.example.com:5432",
 			"-vault: 1 user: eve@example.com: GET vault.example.com/, signed in by mfa",
 			"-warehouse: 1 user: eve@example.com: GET any.warehouse.example.com/stock from 10.0.0.0"}},
-		"a pattern": {before + cedar + `forbid (principal, action in Action::"http", resource == Route::"billing") when { context.http.path like "*.pdf" };` + "\n", []string{
+		"a pattern": {before + cedarPolicyPrefix + `forbid (principal, action in Action::"http", resource == Route::"billing") when { context.http.path like "*.pdf" };` + "\n", []string{
 			"This change limits access to billing for 2 users",
 			"-billing: 1 user: aud@example.com; anybody in okta/auditors: GET billing.example.com/.pdf",
 			"-billing: 1 user: ana@example.com; anybody in okta/finance: GET billing.example.com/.pdf"}},
@@ -138,7 +141,7 @@ func TestPreview(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			l := company(t, before)
+			l := leaderWithStaff(t, before)
 			p, err := l.client().Preview(t.Context(), l.dryRun(t, tc.after), access.RequestsDecided)
 			if err != nil {
 				t.Fatal(err)
@@ -151,13 +154,14 @@ func TestPreview(t *testing.T) {
 }
 
 // The leader hides a stored private key from viewers.
-func TestPreviewWithAResourceThatIsPartlyHidden(t *testing.T) {
+func TestPreviewHandlesPartlyHiddenResource(t *testing.T) {
 	t.Parallel()
 	const keyed = "---\nkind: Route\nname: keyed\nhosts: [k.example.com]\nanswer: {status: 200, text: SECRET}\n"
-	l := company(t, routes+keyed)
+	l := leaderWithStaff(t, routes+keyed)
 	change := l.dryRun(t, strings.Replace(routes, "[okta/finance]", "[okta/eng]", 1)+keyed)
 	change.Changes = slices.DeleteFunc(change.Changes,
 		func(ch *iapmeshv1.ResourceChange) bool { return ch.Name == "keyed" })
+
 	for _, r := range l.resources.Resources {
 		if r.Name == "keyed" {
 			hash := resource.HashOf(resource.Ref{Kind: r.Kind, Name: r.Name}, r.Spec)
@@ -165,29 +169,33 @@ func TestPreviewWithAResourceThatIsPartlyHidden(t *testing.T) {
 			r.Spec = []byte(strings.Replace(string(r.Spec), "SECRET", "hidden", 1))
 		}
 	}
+
 	if p, err := l.client().Preview(t.Context(), change, 0); err != nil || len(p.Losses) == 0 {
-		t.Errorf("%+v, %v", p, err)
+		t.Errorf("Preview = %+v, %v; want losses despite the hidden field", p, err)
 	}
 }
 
-// No test request matches both patterns, but somebody has sent one that does.
-func TestRecordedRequestsFindWhatCasesDoNot(t *testing.T) {
+// No generated test request matches both patterns, but a recorded request does.
+func TestRecordedRequestsRevealLossesThatTestRequestsMiss(t *testing.T) {
 	t.Parallel()
-	l := company(t, routes)
+	l := leaderWithStaff(t, routes)
 	pdf := func(r *audit.Record) { r.Path = "/invoices/7.pdf" }
 	l.log.records = []audit.Record{l.allowed(pdf), l.allowed(), l.allowed(pdf), l.allowed(pdf),
 		l.allowed(pdf, func(r *audit.Record) { r.Node = "n3" }),
 		l.allowed(pdf, func(r *audit.Record) { r.Actor.Subject = "okta/invented" }),
 		l.allowed(pdf, func(r *audit.Record) { r.Detail = map[string]string{"from_node": "px-2"} })}
+
 	change := l.dryRun(t, routes+denyInvoicePDFs)
 	p, err := l.client().Preview(t.Context(), change, 6)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	want := []access.Affected{{Name: "ana@example.com", Subject: "okta/ana", Requests: 2, Last: now.Add(-time.Hour)}}
 	if len(p.Losses) != 1 || !cmp.Equal(p.Losses[0].Users, want) || p.Requests != 3 ||
 		slices.ContainsFunc(p.Unclear, func(e access.Effect) bool { return strings.Contains(e.Who(), "ana@") }) {
-		t.Errorf("%+v", p)
+		t.Errorf("preview = %+v, want 3 requests replayed, one loss for ana with 2 requests, and nothing unclear for her",
+			p)
 	}
 	if d := cmp.Diff([]string{"Only the newest 6 of 7 recorded requests were read, going back to 2026-11-24T08:00:00Z.",
 		"Not re-evaluated: 1 request from users with no known sign-in.",
@@ -196,64 +204,71 @@ func TestRecordedRequestsFindWhatCasesDoNot(t *testing.T) {
 	}
 }
 
-// An exec opens with GET. It counts as POST once the route is one to Kubernetes.
-func TestPreviewTakesExecFromReaders(t *testing.T) {
+// A Kubernetes exec starts with a GET request, but counts as a POST once the route is marked as a
+// Kubernetes route.
+func TestPreviewShowsReadOnlyUsersLosingKubernetesExec(t *testing.T) {
 	t.Parallel()
 	before := strings.Replace(routes, "[okta/finance]}", "[okta/finance], methods: read}", 1)
-	l := company(t, before)
+	l := leaderWithStaff(t, before)
 	const pod = "/api/v1/namespaces/shop/pods/web"
 	l.log.records = []audit.Record{l.allowed(func(r *audit.Record) { r.Path = pod + "/exec" }),
 		l.allowed(func(r *audit.Record) { r.Path = pod + "/log" })}
+
 	change := l.dryRun(t, strings.Replace(before, "name: billing", "name: billing\nkubernetes: {}", 1))
 	p, err := l.client().Preview(t.Context(), change, access.RequestsDecided)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	want := []access.Affected{{Name: "ana@example.com", Subject: "okta/ana", Requests: 1, Last: now.Add(-time.Hour)}}
 	if len(p.Losses) != 1 || !cmp.Equal(p.Losses[0].Users, want) || !strings.Contains(p.Losses[0].Example, "/exec") ||
 		!slices.Contains(p.Unjudged, "kubernetes of Route/billing") {
-		t.Errorf("%+v", p)
+		t.Errorf("preview = %+v, want ana to lose the one exec request, and the kubernetes field listed as not evaluated",
+			p)
 	}
 }
 
-func TestAPreviewNeedsNoAggregator(t *testing.T) {
+func TestPreviewWorksWithoutAggregator(t *testing.T) {
 	t.Parallel()
-	l := company(t, routes)
+	l := leaderWithStaff(t, routes)
 	change := l.dryRun(t, strings.Replace(routes, "okta/finance", "okta/hr", 1))
+
 	for why, aggregators := range map[string][]access.Aggregator{"the mesh has no aggregator": nil,
-		"aggregator agg-1: connection refused": {{Name: "agg-1", Client: &auditLog{down: true}}},
-		"aggregator agg-1: timed out":          {{Name: "agg-1", Client: &auditLog{silent: true}}}} {
+		"aggregator agg-1: connection refused": {{Name: "agg-1", Client: &fakeAuditLog{down: true}}},
+		"aggregator agg-1: timed out":          {{Name: "agg-1", Client: &fakeAuditLog{hangs: true}}}} {
 		m := l.client()
 		if m.Aggregators = aggregators; strings.HasSuffix(why, "timed out") {
 			m.Patience = time.Millisecond
 		}
+
 		p, err := m.Preview(t.Context(), change, access.RequestsDecided)
 		if err != nil || len(p.Losses) == 0 || !slices.Equal(p.Notes, []string{"No recorded requests were re-evaluated: " + why + "."}) {
-			t.Errorf("%v: %+v", err, p)
+			t.Errorf("Preview: error %v, result %+v; want losses and a note that no requests were replayed because %q",
+				err, p, why)
 		}
 	}
 }
 
-func TestAPreviewIsOfOneConfiguration(t *testing.T) {
+func TestPreviewFailsIfConfigurationChangedSinceDryRun(t *testing.T) {
 	t.Parallel()
-	change := company(t, routes).dryRun(t, strings.Replace(routes, "okta/finance", "okta/hr", 1))
-	meanwhile := company(t, strings.Replace(routes, "okta/eng", "okta/ops", 1))
+	change := leaderWithStaff(t, routes).dryRun(t, strings.Replace(routes, "okta/finance", "okta/hr", 1))
+	meanwhile := leaderWithStaff(t, strings.Replace(routes, "okta/eng", "okta/ops", 1))
 	if _, err := meanwhile.client().Preview(t.Context(), change, 0); !fault.Is(err, fault.Conflict) {
-		t.Error(err)
+		t.Errorf("Preview after a concurrent change: got error %v, want Conflict", err)
 	}
 }
 
 func TestPreviewToleratesOtherChangesIfZonesAreDelegated(t *testing.T) {
 	t.Parallel()
 	const delegated = routes + "\n---\n{kind: Zone, name: shop, editors: {groups: [okta/shop], hosts: [shop.example.org]}}\n"
-	change := company(t, delegated).dryRun(t, strings.Replace(delegated, "okta/finance", "okta/hr", 1))
+	change := leaderWithStaff(t, delegated).dryRun(t, strings.Replace(delegated, "okta/finance", "okta/hr", 1))
 
-	added := company(t, delegated+"---\n{kind: Route, name: shop.web, zone: shop, hosts: [shop.example.org], answer: {status: 200}}")
+	added := leaderWithStaff(t, delegated+"---\n{kind: Route, name: shop.web, zone: shop, hosts: [shop.example.org], answer: {status: 200}}")
 	if p, err := added.client().Preview(t.Context(), change, 0); err != nil || len(p.Losses) == 0 {
 		t.Errorf("after a team added a route: %+v, %v", p, err)
 	}
 
-	edited := company(t, strings.Replace(delegated, "okta/finance", "okta/ops", 1))
+	edited := leaderWithStaff(t, strings.Replace(delegated, "okta/finance", "okta/ops", 1))
 	if _, err := edited.client().Preview(t.Context(), change, 0); !fault.Is(err, fault.Conflict) {
 		t.Errorf("after a change to the same route: got %v, want a conflict", err)
 	}
@@ -277,28 +292,29 @@ func BenchmarkPreview(b *testing.B) {
 	}
 }
 
-func TestPreviewOfARouteThatImpersonatesByEmailAddress(t *testing.T) {
+func TestPreviewHandlesRouteThatImpersonatesByEmail(t *testing.T) {
 	t.Parallel()
 	kube := routes + "\n---\nkind: Route\nname: kube\nhosts: [kube.example.com]\nidentity_providers: [okta]\n" +
 		"upstreams: [{url: http://127.0.0.1:1}]\nassertion: {claim_headers: {Impersonate-User: email}}\n"
 	l := newLeader(t, kube)
 	p, err := l.client().Preview(t.Context(), l.dryRun(t, kube+"allow: [{groups: [okta/new]}]"), 0)
 	if err != nil || p.Headline != "This change grants access to kube for anybody in okta/new" {
-		t.Errorf("%v: %+v", err, p)
+		t.Errorf("Preview: error %v, result %+v; want access to kube granted for anybody in okta/new", err, p)
 	}
 }
 
-func TestADenyOfOneAddressDoesNotKeepOutAWholeGroup(t *testing.T) {
+func TestDenyOfOneEmailDoesNotExcludeWholeGroup(t *testing.T) {
 	t.Parallel()
 	before := strings.Replace(routes, "deny: [", "deny: [{emails: [eve@example.com]}, ", 1)
-	l := company(t, before)
-	row := l.ask(t, &iapmeshv1.ListAccessRequest{Groups: []string{"okta/finance"}, Route: "billing"}).Access[0]
+	l := leaderWithStaff(t, before)
+	row := l.listAccess(t, &iapmeshv1.ListAccessRequest{Groups: []string{"okta/finance"}, Route: "billing"}).Access[0]
 	if row.Answer != iapmeshv1.AccessAnswer_ACCESS_ANSWER_YES {
-		t.Errorf("%v", row)
+		t.Errorf("access of the group okta/finance = %v, want YES", row)
 	}
+
 	p, err := l.client().Preview(t.Context(), l.dryRun(t, strings.Replace(before, "[okta/finance]", "[okta/finance, okta/new]", 1)), 0)
 	if err != nil || len(p.Gains) != 1 || p.Gains[0].Who() != "anybody in okta/new" {
-		t.Errorf("%+v, %v", p, err)
+		t.Errorf("Preview = %+v, %v; want one gain, for anybody in okta/new", p, err)
 	}
 }
 
@@ -306,7 +322,7 @@ func TestPreviewNotesOnlyRelevantUnknownGroups(t *testing.T) {
 	t.Parallel()
 	among := newMesh(t, routes).view.Config.Policy.GroupsAmong("okta", true, false, false)
 	before := strings.Replace(routes, "okta/eng", "okta/unknown", 1)
-	l := company(t, before)
+	l := leaderWithStaff(t, before)
 	l.signIn("max@example.com", identity.Identity{Subject: "okta/max", GroupsAmong: among})
 
 	for edit, want := range map[[2]string]bool{
@@ -317,12 +333,12 @@ func TestPreviewNotesOnlyRelevantUnknownGroups(t *testing.T) {
 	} {
 		p, err := l.client().Preview(t.Context(), l.dryRun(t, strings.Replace(before, edit[0], edit[1], 1)), 0)
 		if err != nil || strings.Contains(fmt.Sprint(p.Notes), "may be wrong for 1 user") != want {
-			t.Errorf("%q: %+v, %v", edit, p, err)
+			t.Errorf("replacement %q: Preview = %+v, %v; want a note about unknown groups = %v", edit, p, err, want)
 		}
 	}
 }
 
-func TestPreviewGivesAKnownUserOneResult(t *testing.T) {
+func TestPreviewListsKnownUserOnlyOnce(t *testing.T) {
 	t.Parallel()
 	l := newLeader(t, routes)
 	l.signIn("zoe@example.com", identity.Identity{Subject: "okta/zoe", Groups: []string{"okta/eng"}})
@@ -333,11 +349,11 @@ func TestPreviewGivesAKnownUserOneResult(t *testing.T) {
  allow: [{groups: [okta/eng]}, {emails: [zoe@example.com], methods: read}]}`), 0)
 	if err != nil || len(p.Gains) != 3 || p.Gains[0].Who() != "1 user: zoe@example.com" ||
 		p.Gains[2].Who() != "any other account with the address zoe@example.com" {
-		t.Errorf("%+v, %v", p, err)
+		t.Errorf("Preview = %+v, %v; want 3 gains, with zoe first and other accounts with her address last", p, err)
 	}
 }
 
-func TestHeadlineNamesAWholeProviderOrDomain(t *testing.T) {
+func TestHeadlineNamesWholeProviderOrDomain(t *testing.T) {
 	t.Parallel()
 	const before = moreRoutes + "groups: [none]\n"
 	const route = "---\nkind: Route\nname: wiki\nhosts: [wiki.example.com]\nupstreams: [{url: http://10.0.0.9}]\n" +
@@ -350,7 +366,7 @@ func TestHeadlineNamesAWholeProviderOrDomain(t *testing.T) {
 	} {
 		t.Run(rule, func(t *testing.T) {
 			t.Parallel()
-			l := company(t, before)
+			l := leaderWithStaff(t, before)
 
 			p, err := l.client().Preview(t.Context(), l.dryRun(t, before+route+"allow: [{"+rule+"}]\n"),
 				access.RequestsDecided)

@@ -25,6 +25,7 @@ func TestRoutesShowWhichUpstreamsAreHealthy(t *testing.T) {
 		return n
 	}
 	const proxy, control = iapmeshv1.Role_ROLE_PROXY, iapmeshv1.Role_ROLE_CONTROL
+
 	for name, tc := range map[string]struct {
 		nodes []*iapmeshv1.NodeStatus
 		want  string
@@ -38,17 +39,18 @@ func TestRoutesShowWhichUpstreamsAreHealthy(t *testing.T) {
 			"1 healthy, failing: http://10.0.0.7:8080 (on px-1, px-3)"},
 	} {
 		if _, got := access.Health(access.Upstreams(route, tc.nodes)); got != tc.want {
-			t.Errorf("%s: %q, want %q", name, got, tc.want)
+			t.Errorf("%s: Health = %q, want %q", name, got, tc.want)
 		}
 	}
 }
 
-func TestAnUpstreamThatWasNeverTriedIsNotHealthy(t *testing.T) {
+func TestUntriedUpstreamIsNotReportedHealthy(t *testing.T) {
 	t.Parallel()
 	route := &resource.Route{Name: "shop",
 		Upstreams: []resource.Upstream{{URL: "http://10.0.0.7:8080/"}, {URL: "http://10.0.0.8:8080"}}}
 	status := &iapmeshv1.Status{Nodes: []*iapmeshv1.NodeStatus{{Live: true,
 		Node: &iapmeshv1.Node{Roles: []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY}}}}}
+
 	answering := health.Upstreams{}
 	for _, step := range []struct{ route, url, state, text string }{
 		{"chat", "http://10.0.0.7:8080", access.Unreported, "unknown"},
@@ -58,12 +60,12 @@ func TestAnUpstreamThatWasNeverTriedIsNotHealthy(t *testing.T) {
 		answering.Add(step.route, step.url)
 		status.AnsweringUpstreams = answering.Bytes()
 		if state, text := access.Health(access.UpstreamsIn(status)(route)); state != step.state || text != step.text {
-			t.Errorf("%s, %q; want %+v", state, text, step)
+			t.Errorf("Health = %s, %q; want the state and text of step %+v", state, text, step)
 		}
 	}
 }
 
-func TestFleetFailsOnlyByItsLogins(t *testing.T) {
+func TestSSHFleetIsUnhealthyOnlyForLoginFailures(t *testing.T) {
 	t.Parallel()
 	route := &resource.Route{Name: "fleet", Upstreams: []resource.Upstream{
 		{Server: "a", URL: "ssh://10.0.0.7:22"}, {Server: "b", URL: "ssh://10.0.0.8:22"}}}
@@ -76,7 +78,7 @@ func TestFleetFailsOnlyByItsLogins(t *testing.T) {
 			Report: &iapmeshv1.NodeReport{FailingUpstreams: []*iapmeshv1.FailingUpstream{
 				{Route: "fleet", Upstream: "other", Error: failure}}}}}
 		if _, got := access.Health(access.Upstreams(route, nodes)); got != want {
-			t.Errorf("%q, want %q", got, want)
+			t.Errorf("Health after the failure %q = %q, want %q", failure, got, want)
 		}
 	}
 }

@@ -19,13 +19,13 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// These tests compare the search for requests with brute force: the evaluator of the proxies decides every
-// request of a small universe.
+// These tests compare the policy search with brute force, in which the proxies' evaluator decides every
+// request of a small generated universe.
 
 var searchSeeds = flag.Uint64("search-seeds", 100, "how many random configurations to compare with brute force")
 
-// searchMesh has all that the rules of these tests name. The two night schedules overlap only in the weeks in
-// which New York is on daylight saving time and Paris is not.
+// searchMesh defines every resource that the rules in these tests refer to. The two evening schedules
+// overlap only in the weeks when New York is on daylight saving time and Paris is not.
 var searchMesh = strings.Replace(settings, "name: mesh\n",
 	"name: mesh\nregions: [eu, us]\ndevice_url: https://device.example.com\n", 1) + laptops + `
 --- {kind: Schedule, name: paris, time_zone: Europe/Paris, from: "20:00", to: "21:00"}
@@ -35,7 +35,7 @@ var searchMesh = strings.Replace(settings, "name: mesh\n",
 --- {kind: Route, name: sub, hosts: [app.example.com], path: /sub, upstreams: [{url: "http://10.0.0.1"}]}
 `
 
-// protocols has the fields of the route "app", by its protocol.
+// protocols holds the YAML fields of the route "app" for each protocol.
 var protocols = map[string]string{
 	"web": `hosts: [app.example.com], upstreams: [{url: "http://10.0.0.9"}]`,
 	"mcp": `hosts: [app.example.com], upstreams: [{url: "http://10.0.0.9"}], mcp: {at_root: true}`,
@@ -61,9 +61,10 @@ func compileMesh(t testing.TB, yaml string) *resource.Configuration {
 	return config
 }
 
-// axis is a property of requests: the conditions that rules can have on it, and its values in the universe.
+// axis is one property of requests, such as the path or the source address. It lists the conditions that
+// rules can put on the property, and the values that it takes in the universe.
 type axis struct {
-	protocols string // empty: all
+	protocols string // the protocols that the axis applies to; empty means all
 	allowOnly bool
 	rules     []string
 	cedar     []string // conditions for which the search promises to be complete
@@ -71,7 +72,7 @@ type axis struct {
 	values    []func(*policy.Request)
 }
 
-func each[T any](set func(*policy.Request, T), values ...T) (out []func(*policy.Request)) {
+func settersFor[T any](set func(*policy.Request, T), values ...T) (out []func(*policy.Request)) {
 	for _, v := range values {
 		out = append(out, func(r *policy.Request) { set(r, v) })
 	}
@@ -92,7 +93,7 @@ func mfaAgo(d time.Duration) func(*policy.Request) {
 	})
 }
 
-// axes are in the order in which their values are applied.
+// axes returns all axes, in the order in which their values are applied to a request.
 func axes() []axis {
 	type fits = map[string]func(*policy.Request) bool
 	unchanged := func(*policy.Request) {}
@@ -102,38 +103,38 @@ func axes() []axis {
 				"paths: [/sub/]", "paths: [=/a.json]"},
 			cedar: []string{`context.http.path like "/a*"`, `context.http.under.contains("/a/b")`, `context.http.path == "/c"`},
 			never: fits{"path: /a/": func(r *policy.Request) bool { return r.Path == "/a" || strings.HasPrefix(r.Path, "/a/") }},
-			values: each(func(r *policy.Request, p string) { r.Path = p }, "/", "/a", "/a/", "/a/x", "/a/b", "/a/b/x",
+			values: settersFor(func(r *policy.Request, p string) { r.Path = p }, "/", "/a", "/a/", "/a/x", "/a/b", "/a/b/x",
 				"/a/B", "/a/b.json", "/A", "/A/b", "/A/x", "/a.json", "/ab", "/c", "/c/x", "/x", "/sub/x")},
 		{protocols: "web",
 			rules:  []string{"methods: read", "methods: write", "methods: [DELETE]", "methods: [GET, PROPFIND]", "methods: [other]"},
 			cedar:  []string{`context.http.method == "PROPFIND"`},
 			never:  fits{"methods: write": func(r *policy.Request) bool { return r.Method != "GET" && r.Method != "HEAD" }},
-			values: each(func(r *policy.Request, m string) { r.Method = m }, "GET", "HEAD", "POST", "DELETE", "PROPFIND", "MOVE")},
+			values: settersFor(func(r *policy.Request, m string) { r.Method = m }, "GET", "HEAD", "POST", "DELETE", "PROPFIND", "MOVE")},
 		{protocols: "mcp",
 			rules: []string{"tools: [get]", `tools: ["get*"]`, `tools: ["*"]`, "tools: [get_all, drop]", `tools: ["x*", "o*"]`},
 			cedar: []string{`(context has tool && context.tool like "get_*")`},
 			never: fits{`tool: "get*"`: func(r *policy.Request) bool { return strings.HasPrefix(r.Operation.Tool, "get") }},
-			values: each(func(r *policy.Request, tool string) { r.Operation.Tool = tool }, "", "get", "get_all", "get_one",
+			values: settersFor(func(r *policy.Request, tool string) { r.Operation.Tool = tool }, "", "get", "get_all", "get_one",
 				"gets", "drop", "xa", "list")},
 		{protocols: "ssh",
 			rules:  []string{"accounts: [root]", `accounts: ["de*"]`, `accounts: ["*"]`, `accounts: ["(own)", dev]`, `accounts: ["a*"]`},
 			cedar:  []string{`(context has account && context.account == "root")`},
 			never:  fits{`account: "de*"`: func(r *policy.Request) bool { return strings.HasPrefix(r.Operation.Account, "de") }},
-			values: each(func(r *policy.Request, a string) { r.Operation.Account = a }, "deploy", "dev", "root", "ana")},
+			values: settersFor(func(r *policy.Request, a string) { r.Operation.Account = a }, "deploy", "dev", "root", "ana")},
 		{protocols: "ssh",
 			rules: []string{"servers: [web-1]", `servers: ["web*"]`, `servers: ["a*", "x*"]`, `servers: [db, "web-*"]`},
 			never: fits{`server: "web*"`: func(r *policy.Request) bool { return strings.HasPrefix(r.Host, "web") }},
-			values: each(func(r *policy.Request, s string) { r.Host = s + ".app.example.com" }, "web-1", "web-2", "web",
+			values: settersFor(func(r *policy.Request, s string) { r.Host = s + ".app.example.com" }, "web-1", "web-2", "web",
 				"a1", "db", "mail")},
 		{rules: []string{"ips: [10.0.0.0/8]", "ips: [10.0.0.0/9]", "ips: [10.128.0.0/9, 192.0.2.0/24]", "ips: [0.0.0.0/0]",
 			"ips: [10.1.2.3]"},
 			cedar: []string{`context.session.ip.isInRange(ip("10.1.0.0/16"))`},
 			never: fits{"ip: 10.1.2.3": func(r *policy.Request) bool { return r.SourceIP.String() == "10.1.2.3" }},
-			values: each(func(r *policy.Request, ip string) { r.SourceIP = netip.MustParseAddr(ip) }, "10.0.0.9", "10.1.2.3",
+			values: settersFor(func(r *policy.Request, ip string) { r.SourceIP = netip.MustParseAddr(ip) }, "10.0.0.9", "10.1.2.3",
 				"10.1.9.9", "10.200.0.1", "192.0.2.7", "198.51.100.1", "2001:db8::7")},
 		{rules: []string{"hours: office", "hours: paris", "hours: boston", "until: 2027-02-01", "until: 2027-06-01"},
 			cedar: []string{`context.time.active.contains("paris")`, `context.time.now > datetime("2027-03-01")`},
-			values: each(func(r *policy.Request, at string) { r.Now, _ = time.Parse(time.RFC3339, at) },
+			values: settersFor(func(r *policy.Request, at string) { r.Now, _ = time.Parse(time.RFC3339, at) },
 				"2026-12-01T10:00:00Z", "2026-12-01T19:30:00Z", "2026-12-05T03:00:00Z", "2027-03-16T10:00:00Z",
 				"2027-03-16T18:30:00Z", "2027-03-16T19:30:00Z", "2027-07-06T10:00:00Z", "2027-07-06T18:30:00Z",
 				"2027-07-06T23:00:00Z", "2028-03-14T18:30:00Z", "2028-03-14T19:30:00Z")},
@@ -146,7 +147,7 @@ func axes() []axis {
 				mfaAgo(2 * time.Hour)}},
 		{allowOnly: true, rules: []string{"acr: phr", "acr: [mid, phr]"},
 			cedar: []string{`context.session.acr.contains("mid")`, `context.session.acr.contains("phr")`},
-			values: each(func(r *policy.Request, acr []string) {
+			values: settersFor(func(r *policy.Request, acr []string) {
 				forUsers(func(who *identity.Identity, _ *policy.Request) { who.ACR = acr })(r)
 			}, nil, []string{"phr"}, []string{"mid"}, []string{"mid", "phr"})},
 		{allowOnly: true, rules: []string{"devices: laptops"}, cedar: []string{`context.session.devices.contains("laptops")`},
@@ -169,7 +170,8 @@ var callers = []identity.Identity{
 	{},
 }
 
-// universe is a random choice of a protocol and a few axes.
+// universe is a randomly chosen protocol and up to three axes, which together define a finite set of
+// requests.
 type universe struct {
 	*rand.Rand
 	protocol string
@@ -203,7 +205,7 @@ func (u *universe) rule(deny bool) string {
 	return "{" + strings.Join(keys, ", ") + "}"
 }
 
-// cedarRule returns a Policy whose condition combines simple comparisons, or nothing.
+// cedarRule returns either a Policy whose condition combines simple comparisons, or "".
 func (u *universe) cedarRule() string {
 	var terms []string
 	for range 3 {
@@ -222,7 +224,7 @@ func appPolicy(effect, condition string) string {
 		"resource == Route::\"app\") when { %s };'}\n", effect, condition)
 }
 
-// ruleSet has the rules of the route "app".
+// ruleSet holds the rules of the route "app".
 type ruleSet struct {
 	allow, deny []string
 	cedar       string
@@ -247,8 +249,8 @@ func (u *universe) yaml(rs ruleSet) string {
 	return withApp(u.protocol, fields) + rs.cedar
 }
 
-// first is the request of a caller that the axes vary.
-func (u *universe) first(who identity.Identity) policy.Request {
+// baseRequest returns the caller's default request, which the axes then vary.
+func (u *universe) baseRequest(who identity.Identity) policy.Request {
 	r := policy.Request{Principal: who, Anonymous: who.Subject == "", Route: "app", Host: "app.example.com", Path: "/",
 		Method: "GET", SourceIP: netip.MustParseAddr("198.51.100.1"), Region: "eu", Now: now}
 	switch u.protocol {
@@ -261,9 +263,9 @@ func (u *universe) first(who identity.Identity) policy.Request {
 	return r
 }
 
-// requests returns all requests of a caller.
+// requests returns the caller's requests for every combination of axis values.
 func (u *universe) requests(who identity.Identity) []policy.Request {
-	all := []policy.Request{u.first(who)}
+	all := []policy.Request{u.baseRequest(who)}
 	for _, a := range u.axes {
 		var next []policy.Request
 		for _, r := range all {
@@ -290,7 +292,7 @@ func forEachSeed(t *testing.T, f func(u *universe, seed uint64)) {
 	}
 }
 
-func TestNeverFindsWhatBruteForceFinds(t *testing.T) {
+func TestNeverSearchAgreesWithBruteForce(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 
@@ -348,11 +350,12 @@ func TestNeverFindsWhatBruteForceFinds(t *testing.T) {
 	})
 
 	if min(outcomes[true], outcomes[false]) < int(*searchSeeds)/5 {
-		t.Errorf("the invariants are too one-sided to test anything: %v", outcomes)
+		t.Errorf("the generated never tests are too one-sided (count by result: %v), want at least a fifth to pass and a fifth to fail",
+			outcomes)
 	}
 }
 
-func TestCompareFindsWhatBruteForceFinds(t *testing.T) {
+func TestCompareAgreesWithBruteForce(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 
@@ -373,7 +376,7 @@ func TestCompareFindsWhatBruteForceFinds(t *testing.T) {
 		before, after := compileMesh(t, u.yaml(old)), compileMesh(t, u.yaml(next))
 
 		for _, who := range callers {
-			first, found := u.first(who), map[[2]bool]bool{}
+			first, found := u.baseRequest(who), map[[2]bool]bool{}
 			answers := func(r policy.Request) [2]bool { return [2]bool{allowedAtApp(before, r), allowedAtApp(after, r)} }
 			loss, gain := policy.Compare(first, before.Policy.Slice(&first), after.Policy.Slice(&first),
 				func(r *policy.Request) bool {
@@ -381,7 +384,8 @@ func TestCompareFindsWhatBruteForceFinds(t *testing.T) {
 					return true
 				})
 			if loss+gain != "" {
-				t.Fatalf("seed %d: not proven: %s %s\n%+v\n%+v", seed, loss, gain, old, next)
+				t.Fatalf("seed %d: Compare is not proven (loss: %s, gain: %s), want a complete search\nbefore: %+v\nafter: %+v",
+					seed, loss, gain, old, next)
 			}
 
 			for _, r := range u.requests(who) {
@@ -391,18 +395,20 @@ func TestCompareFindsWhatBruteForceFinds(t *testing.T) {
 				}
 				differences++
 				if !found[got] {
-					t.Fatalf("seed %d: the search has missed %v for %+v\n%+v\n%+v", seed, got, r, old, next)
+					t.Fatalf("seed %d: Compare missed the decisions (before, after) = %v for request %+v\nbefore: %+v\nafter: %+v",
+						seed, got, r, old, next)
 				}
 			}
 		}
 	})
 
 	if differences == 0 {
-		t.Error("no change has changed an answer")
+		t.Error("no generated change altered a decision, so the test checked nothing")
 	}
 }
 
-// A warning must be true: without the rule, no request of the universe loses its access.
+// If a warning says that a rule's condition has no effect, removing the rule must not deny any request of
+// the universe.
 func TestVoidConditionsAgreeWithBruteForce(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
@@ -425,7 +431,8 @@ func TestVoidConditionsAgreeWithBruteForce(t *testing.T) {
 		if !said && others[2] == "{authenticated: true}" && !strings.Contains(narrow, "/sub/") &&
 			!strings.Contains(narrow, "(own)") && !strings.Contains(narrow, `accounts: ["a*"]`) &&
 			!(strings.Contains(narrow, "tools") && strings.Contains(narrow, "paths")) {
-			t.Fatalf("seed %d: no warning for %s", seed, all)
+			t.Fatalf("seed %d: no warning for allow[0] in %s, want one because a wider rule allows every authenticated user",
+				seed, all)
 		}
 		if !said || strings.Contains(found[0].Text, "no effect for") {
 			return
@@ -436,13 +443,14 @@ func TestVoidConditionsAgreeWithBruteForce(t *testing.T) {
 			for _, r := range u.requests(who) {
 				r.Principal.ACR, r.Principal.Device = []string{"phr"}, &identity.Device{Authority: "laptops"}
 				if allowedAtApp(with, r) && !allowedAtApp(without, r) {
-					t.Fatalf("seed %d: %+v needs the rule: %s\n%s", seed, r, found[0].Text, all)
+					t.Fatalf("seed %d: request %+v is allowed only by the rule that this warning calls ineffective: %s\n%s",
+						seed, r, found[0].Text, all)
 				}
 			}
 		}
 	})
 
 	if warned == 0 {
-		t.Error("there was no warning")
+		t.Error("no generated configuration produced a warning, so the test checked nothing")
 	}
 }

@@ -14,10 +14,11 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// narrowRule allows only requests that differ from the first page of a route in one field or attribute.
+// narrowRule is a rule that allows only requests that differ from the route's default request in one field
+// or attribute.
 type narrowRule struct {
 	protocol, rule string
-	shows          string // in the counterexample of a `never`
+	shows          string // text that the counterexample of a `never` test must contain
 }
 
 var narrowFields = map[string]narrowRule{
@@ -69,9 +70,10 @@ var narrowAttributes = map[string]narrowRule{
 	"context.session.devices":    {"web", `context.session.devices.contains("laptops")`, "the device belongs to laptops"},
 }
 
-// A new field of a rule, or attribute of the schema, must be known to the search. Otherwise a `never` passes
-// although a rule breaks it, diff shows no gain, and apply misses that a wider rule voids a condition.
-func TestSearchKnowsEveryFieldAndAttribute(t *testing.T) {
+// The search must support every rule field and every attribute of the Cedar schema. Otherwise a `never`
+// test passes although a rule violates it, diff shows no gain, and apply misses that a wider rule makes a
+// condition ineffective.
+func TestSearchSupportsEveryFieldAndAttribute(t *testing.T) {
 	t.Parallel()
 	const fields = `sensitivity: 2, tags: {page: /tagged}`
 
@@ -84,7 +86,7 @@ func TestSearchKnowsEveryFieldAndAttribute(t *testing.T) {
 			t.Parallel()
 			n := narrowFields[key]
 			if !strings.Contains(n.rule, key+":") {
-				t.Fatal("add a rule with this field to narrowFields")
+				t.Fatal("this rule field has no test case; add a rule that uses it to narrowFields")
 			}
 
 			guard := "ips: [10.0.0.0/8]"
@@ -98,13 +100,13 @@ func TestSearchKnowsEveryFieldAndAttribute(t *testing.T) {
 
 	for _, name := range cedartest.Attributes(t) {
 		if slices.Contains([]string{"context", "context.http", "context.session", "context.time"}, name) {
-			continue // records: their attributes follow
+			continue // these are records, whose attributes are listed separately
 		}
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			n := narrowAttributes[name]
 			if !strings.Contains(n.rule, strings.Replace(name, " tags", ".hasTag", 1)) {
-				t.Fatal("add a condition with this attribute to narrowAttributes")
+				t.Fatal("this attribute has no test case; add a condition that uses it to narrowAttributes")
 			}
 
 			guard := `context.session.ip.isInRange(ip("10.0.0.0/8"))`
@@ -120,25 +122,26 @@ func TestSearchKnowsEveryFieldAndAttribute(t *testing.T) {
 	}
 }
 
-// check asks the three users of the search. closed has no rule, open has the narrow rule, and void also has a
-// copy of it with a condition.
+// check exercises the three features that use the search: never tests, diff and apply. The closed
+// configuration has no rule, open has the narrow rule, and void also has a copy of that rule with an extra
+// condition.
 func (n narrowRule) check(t *testing.T, closed, open, void string) {
 	t.Helper()
 	config := compileMesh(t, open)
 	tests, err := policy.ParseTests("tests.yaml", []byte("never: [{allow: true, route: app}]"))
 	must.Do(t, err)
 	if got := config.Policy.RunTestsBy(tests, target.ForTests(config))[0]; !strings.Contains(got.Problem, n.shows) {
-		t.Errorf("never: %+v, want a failure with %q", got, n.shows)
+		t.Errorf("never test = %+v, want a counterexample containing %q", got, n.shows)
 	}
 
 	l := newLeader(t, closed)
 	p, err := l.client().Preview(t.Context(), l.dryRun(t, open), 0)
 	if err != nil || len(p.Gains) == 0 || len(p.Losses)+len(p.Unclear) > 0 {
-		t.Errorf("diff: %+v, %v", p, err)
+		t.Errorf("Preview = %+v, %v; want only gains", p, err)
 	}
 
 	if said := warningsOf(t, void); !strings.Contains(said, "no effect") {
-		t.Errorf("apply: %q", said)
+		t.Errorf("apply warnings = %q, want one that says \"no effect\"", said)
 	}
 }
 

@@ -19,7 +19,7 @@ const (
 	withAdminJob = withJob + "  admin_only: true\n"
 )
 
-func TestPreviewOfAdminOnlyRules(t *testing.T) {
+func TestPreviewAccountsForAdminOnlyTokenRules(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		before, after     string
@@ -31,7 +31,7 @@ func TestPreviewOfAdminOnlyRules(t *testing.T) {
 		"admin_only is removed": {before: withAdminJob, after: withJob, gains: true},
 		"a key remains":         {before: withJob, after: withAdminJob, key: true},
 	} {
-		l := company(t, tc.before)
+		l := leaderWithStaff(t, tc.before)
 		if tc.key {
 			secret := must.Get(keyring.GenerateKey([32]byte{1}, rand.Reader))
 			key := must.Get(keyring.IssueKey(keyring.KeyRequest{PublicKey: secret.PublicKey(), Service: "job", Now: now}))
@@ -40,12 +40,12 @@ func TestPreviewOfAdminOnlyRules(t *testing.T) {
 
 		p := must.Get(l.client().Preview(t.Context(), l.dryRun(t, tc.after), 0))
 		if (len(p.Gains) > 0) != tc.gains || (len(p.Losses) > 0) != tc.loses || len(p.NotProven) > 0 {
-			t.Errorf("%s: %+v", name, p)
+			t.Errorf("%s: preview = %+v, want a proven result with gains = %v and losses = %v", name, p, tc.gains, tc.loses)
 		}
 	}
 }
 
-func TestExplainKnowsAdminOnlyRules(t *testing.T) {
+func TestExplainAccountsForAdminOnlyTokenRules(t *testing.T) {
 	t.Parallel()
 	for key, want := range map[string]access.Result{"": access.Different, "key-id": access.Same} {
 		l := newLeader(t, withAdminJob)
@@ -56,7 +56,8 @@ func TestExplainKnowsAdminOnlyRules(t *testing.T) {
 
 		today := must.Get(l.client().Explain(t.Context(), requestID)).Today
 		if today.Result != want || strings.Contains(today.Text, "admin_only") != (key == "") {
-			t.Errorf("with key %q: %+v", key, today)
+			t.Errorf("with provisioning key %q: today's answer = %+v, want result %v, mentioning admin_only only without a key",
+				key, today, want)
 		}
 	}
 }

@@ -31,10 +31,10 @@ func openBillingToEngineers(stored []*iapmeshv1.Resource) *iapmeshv1.ApplyRespon
 	return out
 }
 
-func TestResourcesOfNewerMesh(t *testing.T) {
+func TestClientToleratesResourcesFromNewerRelease(t *testing.T) {
 	t.Parallel()
 	const (
-		// What remains known about billing, as the start of Route.Who.
+		// The expected prefix of Route.Who for billing, depending on how much can still be proven.
 		proven, unproven, hidden = "in group okta/finance", "not proven: in group okta/finance", "not evaluated"
 
 		other    = `"hosts":["new.example.com"],`
@@ -60,7 +60,7 @@ func TestResourcesOfNewerMesh(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			l := company(t, routes)
+			l := leaderWithStaff(t, routes)
 			l.log.records = []audit.Record{l.allowed()}
 			l.resources.Resources = append(l.resources.Resources, &iapmeshv1.Resource{Kind: tc.kind, Name: "new",
 				Spec: fmt.Appendf(nil, `{"kind":%q,"name":"new",%s}`, tc.kind, tc.fields)})
@@ -69,21 +69,22 @@ func TestResourcesOfNewerMesh(t *testing.T) {
 			all := must.Get(mesh.Routes(t.Context()))
 			if r := all[0]; !strings.HasPrefix(r.Who, tc.want) || (len(r.NotEvaluated) == 0) != isProven ||
 				!slices.Equal(r.Addresses, []string{"billing.example.com"}) {
-				t.Errorf("billing is listed as %+v", r)
+				t.Errorf("billing is listed as %+v, want its address and a summary that starts with %q", r, tc.want)
 			}
 			if tc.kind == "Route" && (all[3].Who != hidden || len(all[3].NotEvaluated) == 0) {
-				t.Errorf("the new route is listed as %+v", all[3])
+				t.Errorf("the new route is listed as %+v, want it marked as not evaluated", all[3])
 			}
 
 			p := must.Get(mesh.Preview(t.Context(), openBillingToEngineers(l.resources.Resources), 10))
 			if (len(p.Gains) > 0) != isProven || (len(p.NotProven) == 0) != isProven ||
 				(len(p.Unclear) > 0) != (tc.want == unproven) || !strings.Contains(fmt.Sprint(p.Notes), tc.kind+"/new") {
-				t.Errorf("preview: %+v", p)
+				t.Errorf("preview = %+v, want proven gains = %v and a note that names the unknown resource", p, isProven)
 			}
 
 			e := must.Get(mesh.Explain(t.Context(), requestID))
 			if (e.Today.Result == access.Unknown) == isProven || strings.Contains(e.Again.Text, tc.kind+"/new") == isProven {
-				t.Errorf("explanation: then %+v, now %+v", e.Again, e.Today)
+				t.Errorf("explanation: replayed decision %+v, current decision %+v; want both evaluated = %v",
+					e.Again, e.Today, isProven)
 			}
 		})
 	}

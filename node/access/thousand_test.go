@@ -27,9 +27,9 @@ func thousandRoutes() string {
 	return yaml.String()
 }
 
-// BenchmarkThousandRoutes measures the checks of apply, and the comparison of diff. All routes are new for
-// apply, and all are affected for diff.
-// Budget: twice as long as without the complete search (commit e810a629), in alternating runs.
+// BenchmarkThousandRoutes measures the checks of apply and the comparison of diff. All routes are new for
+// apply, and all are affected for diff. Budget: at most twice as long as without the complete search
+// (commit e810a629), measured in alternating runs.
 func BenchmarkThousandRoutes(b *testing.B) {
 	yaml := thousandRoutes()
 
@@ -41,7 +41,7 @@ func BenchmarkThousandRoutes(b *testing.B) {
 			must.Do(b, err)
 			warnings, err := config.Review(docs, func(resource.Ref) bool { return true }, nil)
 			if err != nil || len(warnings) > 0 {
-				b.Fatal(warnings, err)
+				b.Fatalf("Review = %q, %v; want no warnings", warnings, err)
 			}
 		}
 	})
@@ -57,7 +57,7 @@ func BenchmarkThousandRoutes(b *testing.B) {
 		for b.Loop() {
 			p, err := l.client().Preview(b.Context(), change, 0)
 			if err != nil || len(p.Losses) < 1000 {
-				b.Fatal(p, err)
+				b.Fatalf("Preview = %v, %v; want at least 1000 losses", p, err)
 			}
 		}
 	})

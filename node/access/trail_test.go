@@ -24,17 +24,18 @@ func stepAt(minute int, action string, detail ...string) audit.Record {
 	return r
 }
 
-func TestATrailHasAllThatAMemberDid(t *testing.T) {
+func TestTrailIncludesAllActivityDuringMembership(t *testing.T) {
 	t.Parallel()
-	l := company(t, onRequest)
-	l.log.records = []audit.Record{stepAt(-5, "access.request"), stepAt(-2, "access.approve"), // the first of two
+	l := leaderWithStaff(t, onRequest)
+	l.log.records = []audit.Record{stepAt(-5, "access.request"), stepAt(-2, "access.approve"), // the first of two approvals
 		stepAt(0, "access.approve", "until", "2026-11-24T10:00:00Z"), stepAt(30, "access.withdraw")}
 	trail, err := l.client().Trail(t.Context(), membership[:audit.ShortID])
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	var found []access.Record
-	did := func(minute int, what, request string, detail map[string]string) *access.Record {
+	addRecord := func(minute int, what, request string, detail map[string]string) *access.Record {
 		r := audit.Record{Kind: audit.KindDecision, Time: now.Add(time.Duration(minute)*time.Minute + time.Second),
 			Reason: what, RequestID: request, Actor: audit.Actor{Subject: "okta/eve"}, Detail: detail}
 		if detail[audit.DetailEvent] != "" {
@@ -43,16 +44,17 @@ func TestATrailHasAllThatAMemberDid(t *testing.T) {
 		found = append(found, access.Record{ID: what, Record: r})
 		return &found[len(found)-1]
 	}
+
 	member := map[string]string{"access_requests": "other " + membership}
 	command := map[string]string{audit.DetailEvent: "command"}
-	did(-9, "before", "old", nil)
-	did(-1, "at a proxy whose clock is behind", "a", member)
-	did(5, "in an older connection", "old", command)
-	did(6, "the bytes of a terminal", "a", map[string]string{audit.DetailEvent: audit.EventOutput})
-	did(7, "by an account with the subject as its address", "b", nil).Actor = audit.Actor{Subject: "x/y", Email: "okta/eve"}
-	did(40, "in a region that is cut off", "c", member)
-	did(41, "in a connection there", "c", command)
-	did(42, "afterwards", "old", command)
+	addRecord(-9, "before", "old", nil)
+	addRecord(-1, "at a proxy whose clock is behind", "a", member)
+	addRecord(5, "in an older connection", "old", command)
+	addRecord(6, "the bytes of a terminal", "a", map[string]string{audit.DetailEvent: audit.EventOutput})
+	addRecord(7, "by an account with the subject as its address", "b", nil).Actor = audit.Actor{Subject: "x/y", Email: "okta/eve"}
+	addRecord(40, "in a region that is cut off", "c", member)
+	addRecord(41, "in a connection there", "c", command)
+	addRecord(42, "afterwards", "old", command)
 
 	var got []string
 	for _, r := range trail.Select(found) {
@@ -63,47 +65,51 @@ func TestATrailHasAllThatAMemberDid(t *testing.T) {
 	if diff := cmp.Diff(want, got); diff != "" {
 		t.Error(diff)
 	}
+
 	var kinds []string
 	for _, q := range trail.Queries() {
 		kinds = append(kinds, q.Kind)
 		if q.User != "okta/eve" || q.From.AsTime().After(found[1].Time) || q.To.AsTime().Before(now.Add(time.Hour)) {
-			t.Errorf("this query misses records: %v", q)
+			t.Errorf("query %v would miss records, want it to cover okta/eve for the whole membership", q)
 		}
 	}
 	if !slices.Equal(kinds, []string{"", "event"}) {
-		t.Errorf("the kinds of the queries: %q", kinds)
+		t.Errorf("query kinds = %q, want \"\" and \"event\"", kinds)
 	}
 }
 
-func TestATrailIsNotGuessed(t *testing.T) {
+func TestTrailRequiresUniqueMembershipID(t *testing.T) {
 	t.Parallel()
-	l := company(t, onRequest)
+	l := leaderWithStaff(t, onRequest)
 	twin := stepAt(0, "access.request")
 	twin.RequestID = membership[:10] + "ffff"
 	l.log.records = []audit.Record{stepAt(0, "access.request"), stepAt(1, "access.refuse"), twin}
+
 	for id, want := range map[string]fault.Kind{"0123": fault.Invalid, membership[:8]: fault.Conflict,
 		"ffffffff": fault.NotFound} {
 		if _, err := l.client().Trail(t.Context(), id); !fault.Is(err, want) {
-			t.Errorf("%s: %v, want %s", id, err, want)
+			t.Errorf("Trail(%s) returned error %v, want kind %s", id, err, want)
 		}
 	}
+
 	refused, err := l.client().Trail(t.Context(), membership)
 	if err != nil || refused.Approved() || len(refused.Queries()) > 0 || len(refused.Select(nil)) != 2 {
-		t.Errorf("a request that was refused: %+v, %v", refused, err)
+		t.Errorf("Trail of a refused request = %+v, %v; want it unapproved, with no queries and only its 2 steps",
+			refused, err)
 	}
 }
 
 func TestTrailIgnoresCaseAndExplainsGroupNames(t *testing.T) {
 	t.Parallel()
-	l := company(t, onRequest)
+	l := leaderWithStaff(t, onRequest)
 	l.log.records = []audit.Record{stepAt(0, "access.request")}
 
 	if trail, err := l.client().Trail(t.Context(), strings.ToUpper(membership)); err != nil || trail.ID != membership {
-		t.Errorf("an ID in upper case: %+v, %v", trail, err)
+		t.Errorf("Trail with an upper-case ID = %+v, %v; want the membership found", trail, err)
 	}
 	for _, group := range []string{"root", "dba", "temporary/release"} {
 		if _, err := l.client().Trail(t.Context(), group); err == nil || !strings.Contains(err.Error(), "for a group") {
-			t.Errorf("%s: %v, want advice for a group's name", group, err)
+			t.Errorf("Trail(%s) returned error %v, want advice for a group name", group, err)
 		}
 	}
 }

@@ -9,13 +9,14 @@ import (
 	"github.com/iapmesh/iapmesh/internal/diag/finding"
 )
 
-func TestPreviewNamesWhatItCannotJudge(t *testing.T) {
+func TestPreviewNamesChangesThatItCannotEvaluate(t *testing.T) {
 	t.Parallel()
 	const before = routes + "---\nkind: Service\nname: ci\n" +
 		"tokens: [{issuer: 'https://ci.example.com', claims: {repository: acme/shop}}]\n"
 	const host, billing = "sign_in_host: auth.example.com", "name: billing"
+
 	for want, change := range map[string][2]string{
-		"administrative roles": {host, // an older leader sends no findings about them
+		"administrative roles": {host, // an older leader sends no findings about administrative roles
 			host + "\nconsole: {hosts: [console.example.com], owners: [okta/finance]}"},
 		"trusted_proxies of Settings/mesh":           {host, host + "\ntrusted_proxies: [10.0.0.0/8]"},
 		"exact_paths of Route/billing":               {billing, billing + "\nexact_paths: true"},
@@ -27,14 +28,15 @@ func TestPreviewNamesWhatItCannotJudge(t *testing.T) {
 	} {
 		t.Run(want, func(t *testing.T) {
 			t.Parallel()
-			l := company(t, before)
+			l := leaderWithStaff(t, before)
 			p, err := l.client().Preview(t.Context(), l.dryRun(t, strings.Replace(before, change[0], change[1], 1)), 0)
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			admitted := strings.Contains(p.Headline, "cannot evaluate") || strings.Contains(p.Headline, "may affect other access")
 			if !slices.Contains(p.Unjudged, want) || !admitted || len(p.Notes) == 0 {
-				t.Errorf("%+v", p)
+				t.Errorf("preview = %+v, want %q listed as not evaluated, with a caveat in the headline and a note", p, want)
 			}
 		})
 	}
@@ -43,7 +45,7 @@ func TestPreviewNamesWhatItCannotJudge(t *testing.T) {
 func TestHeadlineIncludesLeadersFindings(t *testing.T) {
 	t.Parallel()
 	const host = "sign_in_host: auth.example.com"
-	l := company(t, routes)
+	l := leaderWithStaff(t, routes)
 	dryRun := l.dryRun(t, strings.Replace(routes, host,
 		host+"\nconsole: {hosts: [console.example.com], owners: [okta/finance], command_line: true}", 1))
 	dryRun.Findings = finding.List{{Code: diag.FindingAdminRole}, {Code: diag.FindingKeyStranded}}
@@ -52,6 +54,6 @@ func TestHeadlineIncludesLeadersFindings(t *testing.T) {
 
 	const want = "This change affects administrative roles and removes access for keys or nodes"
 	if err != nil || p.Headline != want || len(p.Notes) > 0 {
-		t.Errorf("%+v, %v", p, err)
+		t.Errorf("Preview = %+v, %v; want the headline %q and no notes", p, err, want)
 	}
 }

@@ -29,89 +29,93 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// TestEveryNodeServesWhatTheLeaderObtains has a CA ask a node that does not lead.
-func TestEveryNodeServesWhatTheLeaderObtains(t *testing.T) {
+// The CA sends its challenges to a follower, while the leader orders the certificates.
+func TestAllNodesServeCertificatesObtainedByLeader(t *testing.T) {
 	tier.Long(t)
 
 	t.Setenv("PEBBLE_VA_NOSLEEP", "1")
 	t.Setenv("PEBBLE_WFE_NONCEREJECT", "0")
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
-	asked := mesh.Follower()
-	asked.Stop()
-	asked.Configure(func(c *node.Config) {
+	challenged := mesh.Follower()
+	challenged.Stop()
+	challenged.Configure(func(c *node.Config) {
 		c.Listen.HTTP = nodetest.Addresses(t)()
 		c.TLS.Certificates = nil
 	})
-	asked.Start()
-	asked.AwaitReady()
-	stolen := mesh.AddNode("sa-east", "proxy")
-	names, nobody := startDNS(t), "127.0.0.1:1"
+	challenged.Start()
+	challenged.AwaitReady()
 
-	nowhere := startCA(t, names, nobody, nobody, time.Hour)
-	mesh.Apply(nowhere.settings("http.example.org"))
-	mesh.Eventually("the status warns that a CA cannot verify the host", func() bool {
+	stolen := mesh.AddNode("sa-east", "proxy")
+	dnsServer, closedPort := startDNS(t), "127.0.0.1:1"
+
+	failingCA := startCA(t, dnsServer, closedPort, closedPort, time.Hour)
+	mesh.Apply(failingCA.settings("http.example.org"))
+	mesh.Eventually("the status warns that the CA cannot verify the host", func() bool {
 		return slices.ContainsFunc(mesh.Status().Warnings, func(w *iapmeshv1.Warning) bool {
 			return w.Kind == iapmeshv1.WarningKind_WARNING_KIND_CERTIFICATE && w.Subject == "http.example.org"
 		})
 	})
 
-	http := startCA(t, names, asked.Config().Listen.HTTP, nobody, time.Hour)
+	http := startCA(t, dnsServer, challenged.Config().Listen.HTTP, closedPort, time.Hour)
 	mesh.Apply(http.settings("http.example.org"))
 	mesh.Eventually("all nodes serve the certificate after HTTP-01", func() bool {
-		return http.issuedWhatAllServe(mesh, "http.example.org")
+		return http.servedByAllNodes(mesh, "http.example.org")
 	})
-	mesh.Eventually("a node without files serves what the mesh has obtained for a host", func() bool {
-		return fromCA(serves(asked, nodetest.EchoHost))
+	mesh.Eventually("a node without certificate files serves the ACME certificate", func() bool {
+		return fromCA(servedCertificate(challenged, nodetest.EchoHost))
 	})
-	if fromCA(serves(mesh.In("eu-west"), nodetest.EchoHost)) {
-		t.Error("a node with a file for this host does not serve it")
+	if fromCA(servedCertificate(mesh.In("eu-west"), nodetest.EchoHost)) {
+		t.Error("a node with a certificate file for the host serves the ACME certificate, want the file's certificate")
 	}
 
-	first := serves(asked, "http.example.org").SerialNumber
+	first := servedCertificate(challenged, "http.example.org").SerialNumber
 	mesh.RevokeNode(stolen.Config().Name)
 	_ = stolen.AwaitEnd()
-	mesh.Eventually("the mesh replaces the private keys that a revoked proxy had", func() bool {
-		return http.issuedWhatAllServe(mesh, "http.example.org") &&
-			serves(asked, "http.example.org").SerialNumber.Cmp(first) != 0
+	mesh.Eventually("the mesh has replaced the certificate whose private key the revoked proxy held", func() bool {
+		return http.servedByAllNodes(mesh, "http.example.org") &&
+			servedCertificate(challenged, "http.example.org").SerialNumber.Cmp(first) != 0
 	})
 
-	alpn := startCA(t, names, nobody, asked.Config().Listen.Proxy, 20*time.Second)
+	alpn := startCA(t, dnsServer, closedPort, challenged.Config().Listen.Proxy, 20*time.Second)
 	mesh.Apply(alpn.settings("alpn.example.org"))
 	mesh.Eventually("all nodes serve the certificate after TLS-ALPN-01", func() bool {
-		return alpn.issuedWhatAllServe(mesh, "alpn.example.org")
+		return alpn.servedByAllNodes(mesh, "alpn.example.org")
 	})
 
-	first = serves(asked, "alpn.example.org").SerialNumber
+	first = servedCertificate(challenged, "alpn.example.org").SerialNumber
 	var leader *nodetest.Region
-	mesh.Eventually("the node that the CA asks does not lead", func() bool { // on a busy machine, it may by now
-		if leader = mesh.Leader(); leader == asked {
+	mesh.Eventually("the node that receives the CA's challenges is not the leader", func() bool { // on a busy machine, it may have become the leader
+		if leader = mesh.Leader(); leader == challenged {
 			_, _ = mesh.TryTransferLeadership("")
 		}
-		return leader != asked
+		return leader != challenged
 	})
 	leader.Stop()
-	mesh.Eventually("the next leader renews", func() bool {
-		return alpn.issuedWhatAllServe(mesh, "alpn.example.org") &&
-			serves(asked, "alpn.example.org").SerialNumber.Cmp(first) != 0
+	mesh.Eventually("the new leader has renewed the certificate", func() bool {
+		return alpn.servedByAllNodes(mesh, "alpn.example.org") &&
+			servedCertificate(challenged, "alpn.example.org").SerialNumber.Cmp(first) != 0
 	})
 }
 
-// authority is a CA that speaks ACME.
-type authority struct{ *httptest.Server }
+// testCA is a Pebble ACME server.
+type testCA struct{ *httptest.Server }
 
-// startCA starts a CA that verifies all hosts at these addresses.
-func startCA(t *testing.T, names, http, https string, life time.Duration) *authority {
+// startCA starts a CA that resolves hosts with the DNS server at names, and validates challenges on the
+// ports of the http and https addresses.
+func startCA(t *testing.T, names, http, https string, life time.Duration) *testCA {
 	t.Helper()
 	return serveCA(t, newCA(t, names, http, https, life, nil))
 }
 
-// newCA makes such a CA. With HMAC keys, by their IDs, it requires an external account binding.
+// newCA returns the handler of a Pebble CA (see startCA). If keys holds HMAC keys by ID, the CA requires an
+// external account binding.
 func newCA(t *testing.T, names, http, https string, life time.Duration, keys map[string]string) http.Handler {
 	t.Helper()
 	quiet, memory := log.New(io.Discard, "", 0), db.NewMemoryStore()
 	issuer := ca.New(quiet, memory, "", "ecdsa", 0, 1,
 		map[string]ca.Profile{"default": {Description: "short", ValidityPeriod: uint64(life.Seconds())}})
 	verifier := va.New(quiet, port(t, http), port(t, https), false, names, memory)
+
 	for id, key := range keys {
 		if err := memory.AddExternalAccountKeyByID(id, key); err != nil {
 			t.Fatal(err)
@@ -121,9 +125,9 @@ func newCA(t *testing.T, names, http, https string, life time.Duration, keys map
 	return front.Handler()
 }
 
-func serveCA(t *testing.T, ca http.Handler) *authority {
+func serveCA(t *testing.T, ca http.Handler) *testCA {
 	t.Helper()
-	a := &authority{httptest.NewTLSServer(ca)}
+	a := &testCA{httptest.NewTLSServer(ca)}
 	t.Cleanup(a.Close)
 	return a
 }
@@ -141,7 +145,7 @@ func port(t *testing.T, address string) int {
 	return n
 }
 
-// startDNS serves the address 127.0.0.1 for all names, over TCP as the CA asks.
+// startDNS starts a DNS server that resolves every name to 127.0.0.1. It uses TCP, as the CA does.
 func startDNS(t *testing.T) string {
 	t.Helper()
 	return serveDNS(t, func(_ dns.ResponseWriter, q, m *dns.Msg) {
@@ -152,15 +156,16 @@ func startDNS(t *testing.T) string {
 	})
 }
 
-// serveDNS serves what answer adds to each reply.
+// serveDNS starts a DNS server that calls answer to fill in each reply, and returns its address.
 func serveDNS(t *testing.T, answer func(w dns.ResponseWriter, q, reply *dns.Msg)) string {
 	t.Helper()
 	l, err := new(net.ListenConfig).Listen(t.Context(), "tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	s := &dns.Server{Listener: l, TsigSecret: map[string]string{"iapmesh.": tsigKey},
-		MsgAcceptFunc: func(dns.Header) dns.MsgAcceptAction { return dns.MsgAccept }, // updates, too
+		MsgAcceptFunc: func(dns.Header) dns.MsgAcceptAction { return dns.MsgAccept }, // also accept dynamic updates
 		Handler: dns.HandlerFunc(func(w dns.ResponseWriter, q *dns.Msg) {
 			m := new(dns.Msg).SetReply(q)
 			answer(w, q, m)
@@ -171,8 +176,8 @@ func serveDNS(t *testing.T, answer func(w dns.ResponseWriter, q, reply *dns.Msg)
 	return l.Addr().String()
 }
 
-// settings is a mesh.yaml with one host, whose certificate comes from the CA.
-func (a *authority) settings(host string) string {
+// settings returns a mesh.yaml with one host, whose certificate comes from the CA.
+func (a *testCA) settings(host string) string {
 	own := pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: a.Certificate().Raw})
 	return fmt.Sprintf(`
 kind: Settings
@@ -192,14 +197,14 @@ redirect: https://www.example.org/
 `, a.URL, strings.ReplaceAll(strings.TrimSpace(string(own)), "\n", "\n    "), host)
 }
 
-// issuedWhatAllServe reports whether all nodes that run show the same certificate of this CA for a host.
-func (a *authority) issuedWhatAllServe(mesh *nodetest.Mesh, host string) bool {
+// servedByAllNodes reports whether all running nodes serve the same Pebble certificate for host.
+func (a *testCA) servedByAllNodes(mesh *nodetest.Mesh, host string) bool {
 	var first *x509.Certificate
 	for _, r := range mesh.Regions() {
 		if !r.Running() {
 			continue
 		}
-		shown := serves(r, host)
+		shown := servedCertificate(r, host)
 		if shown == nil || shown.VerifyHostname(host) != nil || first != nil && !shown.Equal(first) {
 			return false
 		}
@@ -212,9 +217,9 @@ func fromCA(c *x509.Certificate) bool {
 	return c != nil && strings.HasPrefix(c.Issuer.CommonName, "Pebble Intermediate")
 }
 
-// serves returns the certificate that a node shows for a host; nil if there is none.
-func serves(r *nodetest.Region, host string) *x509.Certificate {
-	d := tls.Dialer{Config: &tls.Config{ServerName: host, InsecureSkipVerify: true}} // the test looks itself
+// servedCertificate returns the certificate that a node presents for host, or nil if the handshake fails.
+func servedCertificate(r *nodetest.Region, host string) *x509.Certificate {
+	d := tls.Dialer{Config: &tls.Config{ServerName: host, InsecureSkipVerify: true}} // the caller inspects the certificate
 	c, err := d.DialContext(context.Background(), "tcp", r.Config().Listen.Proxy)
 	if err != nil {
 		return nil

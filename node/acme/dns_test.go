@@ -17,7 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-// tsigKey signs updates at the test's name server.
+// tsigKey signs dynamic updates for the test's DNS server.
 const tsigKey = "bm90IGEgc2VjcmV0IGluIGEgdGVzdA=="
 
 func TestWildcardsAreVerifiedByDNS(t *testing.T) {
@@ -30,6 +30,7 @@ func TestWildcardsAreVerifiedByDNS(t *testing.T) {
 	if err := os.WriteFile(key, []byte(tsigKey), 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	zone := &zone{file: written}
 	names := zone.start(t)
 	for name, by := range map[string]acme.DNS{
@@ -43,19 +44,20 @@ func TestWildcardsAreVerifiedByDNS(t *testing.T) {
 			eu.Configure(func(c *node.Config) { c.Control.DNSChallenge = by })
 			eu.Start()
 			eu.AwaitReady()
-			const nobody = "127.0.0.1:1"
-			ca := startCA(t, names, nobody, nobody, time.Hour)
+
+			const closedPort = "127.0.0.1:1"
+			ca := startCA(t, names, closedPort, closedPort, time.Hour)
 			mesh.Apply(ca.settings(`"*.apps.example.org"`))
-			mesh.Eventually("the node serves the certificate of the wildcard", func() bool {
-				return ca.issuedWhatAllServe(mesh, "any.apps.example.org")
+			mesh.Eventually("the node serves the wildcard certificate", func() bool {
+				return ca.servedByAllNodes(mesh, "any.apps.example.org")
 			})
-			mesh.Eventually("no record is left", func() bool { return len(zone.texts("_acme-challenge.apps.example.org.")) == 0 })
+			mesh.Eventually("the challenge's TXT record has been removed", func() bool { return len(zone.texts("_acme-challenge.apps.example.org.")) == 0 })
 		})
 	}
 }
 
-// zone is a name server's only one, example.org. It takes signed updates, and those that a command has written
-// to a file.
+// zone is the DNS zone example.org. It accepts TSIG-signed dynamic updates, and updates that a command has
+// written to a file.
 type zone struct {
 	file    string
 	mu      sync.Mutex
@@ -66,7 +68,8 @@ type zone struct {
 func (z *zone) texts(name string) []string {
 	z.mu.Lock()
 	defer z.mu.Unlock()
-	file, _ := os.ReadFile(z.file) // there is none before the command was called
+
+	file, _ := os.ReadFile(z.file) // the file does not exist until the command has run
 	left := map[string]bool{}
 	for _, line := range append(strings.Split(string(file), "\n"), z.updated...) {
 		if part := strings.Fields(line); len(part) == 3 && dns.Fqdn(part[1]) == name {
@@ -75,6 +78,7 @@ func (z *zone) texts(name string) []string {
 			}
 		}
 	}
+
 	var out []string
 	for value := range left {
 		out = append(out, value)
@@ -90,6 +94,7 @@ func (z *zone) start(t *testing.T) string {
 		if err != nil {
 			t.Error(err)
 		}
+
 		switch {
 		case q.Opcode == dns.OpcodeUpdate:
 			if q.IsTsig() == nil || w.TsigStatus() != nil || asked.Name != "example.org." {

@@ -20,21 +20,24 @@ import (
 	"github.com/iapmesh/iapmesh/node/assertion"
 )
 
-// read verifies a token as an application does: by the key set of its own host.
-func (m *mesh) read(token, host string) (jose.Header, map[string]any) {
+// verify verifies a token as an application does, with the JWKS of its own host, and returns its header and
+// claims.
+func (m *mesh) verify(token, host string) (jose.Header, map[string]any) {
 	m.t.Helper()
 	parsed, err := jose.ParseSignedCompact(token, []jose.SignatureAlgorithm{jose.ES256})
 	if err != nil {
 		m.t.Fatal(err)
 	}
+
 	body, _ := assertion.JWKS(m.view, host)
 	var set jose.JSONWebKeySet
 	if err := json.Unmarshal(body, &set); err != nil {
 		m.t.Fatal(err)
 	}
+
 	payload, err := parsed.Verify(&set)
 	if err != nil {
-		m.t.Fatalf("by the key set of %s: %v", host, err)
+		m.t.Fatalf("verify the token with the JWKS of %s: %v", host, err)
 	}
 	var claims map[string]any
 	if err := json.Unmarshal(payload, &claims); err != nil {
@@ -45,24 +48,26 @@ func (m *mesh) read(token, host string) (jose.Header, map[string]any) {
 
 func (m *mesh) issue(i *assertion.Issuer, s assertion.Subject, route, host string) string {
 	m.t.Helper()
-	told, err := i.For(m.view, s, m.view.Config.Route(route), host)
+	result, err := i.For(m.view, s, m.view.Config.Route(route), host)
 	if err != nil {
 		m.t.Fatal(err)
 	}
-	return told.Token
+	return result.Token
 }
 
-func TestAssertionIsWhatTheProtocolSays(t *testing.T) {
+func TestAssertionClaimsMatchProtocol(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	issuer := m.issuer("eu")
-	header, claims := m.read(m.issue(issuer, ana(), "billing", "billing.example.com"), "billing.example.com")
+
+	header, claims := m.verify(m.issue(issuer, ana(), "billing", "billing.example.com"), "billing.example.com")
 	if header.Algorithm != "ES256" || header.KeyID != m.active("").KID || header.ExtraHeaders["typ"] != "JWT" {
-		t.Errorf("header %+v", header)
+		t.Errorf("header = %+v, want ES256, the active key's ID and typ JWT", header)
 	}
 	if id, ok := claims["jti"].(string); !ok || len(id) < 16 {
-		t.Errorf("jti %v", claims["jti"])
+		t.Errorf("jti = %v, want a string of at least 16 characters", claims["jti"])
 	}
+
 	delete(claims, "jti")
 	if diff := cmp.Diff(map[string]any{
 		"iss": "https://mesh.example.com", "aud": "billing.example.com", "sub": "okta/00u1",
@@ -73,20 +78,20 @@ func TestAssertionIsWhatTheProtocolSays(t *testing.T) {
 		t.Error(diff)
 	}
 
-	nobody := ana()
-	nobody.Identity.Groups = nil
-	if _, claims := m.read(m.issue(issuer, nobody, "payroll", "payroll.example.com"),
+	withoutGroups := ana()
+	withoutGroups.Identity.Groups = nil
+	if _, claims := m.verify(m.issue(issuer, withoutGroups, "payroll", "payroll.example.com"),
 		"payroll.example.com"); claims["aud"] != "urn:payroll" ||
 		!cmp.Equal(claims["groups"], []any{}) {
-		t.Errorf("a route's own audience, no groups: %v", claims)
+		t.Errorf("claims = %v, want the route's own audience urn:payroll and an empty list of groups", claims)
 	}
 }
 
-func TestWhatIsUsedAgain(t *testing.T) {
+func TestCachedAssertionIsReusedOnlyIfNothingChanged(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
-		change func(m *mesh, s *assertion.Subject, host *string)
-		again  bool
+		change     func(m *mesh, s *assertion.Subject, host *string)
+		wantReused bool
 	}{
 		"nothing changed": {func(*mesh, *assertion.Subject, *string) {}, true},
 		"another view": {func(m *mesh, _ *assertion.Subject,
@@ -121,7 +126,7 @@ func TestWhatIsUsedAgain(t *testing.T) {
 			m.apply(strings.Replace(meshYAML, "https://mesh.", "https://other.", 1))
 		}, false},
 		"policies name another group": {func(m *mesh, _ *assertion.Subject, _ *string) {
-			m.apply(meshYAML + rule("staff"))
+			m.apply(meshYAML + forbidGroupPolicy("staff"))
 		}, false},
 		"a successor is announced": {func(m *mesh, _ *assertion.Subject, _ *string) { m.announce("") }, true},
 		"a successor signs": {func(m *mesh, _ *assertion.Subject, _ *string) { m.promote(m.announce("")) },
@@ -132,25 +137,27 @@ func TestWhatIsUsedAgain(t *testing.T) {
 			m := newMesh(t)
 			issuer := m.issuer("eu")
 			s, host := ana(), "billing.example.com"
+
 			first := m.issue(issuer, s, "billing", host)
 			tc.change(m, &s, &host)
 			second := m.issue(issuer, s, "billing", host)
-			if again := first == second; again != tc.again {
-				t.Errorf("used again: %t", again)
+
+			if again := first == second; again != tc.wantReused {
+				t.Errorf("cached token reused = %t, want %v", again, tc.wantReused)
 			}
-			if header, claims := m.read(second, "billing.example.com"); header.KeyID != m.active("").KID ||
+			if header, claims := m.verify(second, "billing.example.com"); header.KeyID != m.active("").KID ||
 				claims["sub"] != s.Identity.Subject {
-				t.Errorf("kid %s, sub %v", header.KeyID, claims["sub"])
+				t.Errorf("token has kid %s and sub %v, want the active key and the current subject", header.KeyID, claims["sub"])
 			}
 		})
 	}
 }
 
-// Two routes of a host can have different rules.
-func TestEachRouteLearnsTheGroupsThatItsPoliciesName(t *testing.T) {
+// Two routes on the same host can have different policies.
+func TestAssertionContainsOnlyGroupsNamedByRoutePolicies(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
-	m.apply(meshYAML + rule("staff") + `---
+	m.apply(meshYAML + forbidGroupPolicy("staff") + `---
 kind: Route
 name: reports
 hosts: [billing.example.com]
@@ -160,40 +167,44 @@ assertion: {groups: all}
 `)
 	issuer, who := m.issuer("eu"), ana()
 	who.Identity.Groups = []string{"okta/finance", "okta/other", "okta/staff"}
-	for range 2 { // the second time from the cache
+
+	for range 2 { // the second round is served from the cache
 		for route, want := range map[string][]any{
 			"billing": {"okta/finance", "okta/staff"},
 			"payroll": {"okta/finance"},
 			"reports": {"okta/finance", "okta/other", "okta/staff"},
 		} {
-			_, claims := m.read(m.issue(issuer, who, route, "billing.example.com"), "billing.example.com")
+			_, claims := m.verify(m.issue(issuer, who, route, "billing.example.com"), "billing.example.com")
 			if missing := claims["groups_incomplete"] == true; !cmp.Equal(claims["groups"], any(want)) ||
 				missing != (len(want) < 3) {
-				t.Errorf("%s: groups %v, incomplete %t", route, claims["groups"], missing)
+				t.Errorf("route %s: groups = %v, groups_incomplete = %t; want %v, marked incomplete if any group is omitted",
+					route, claims["groups"], missing, want)
 			}
 		}
 	}
 }
 
-// A node signs with the key of its own slot, which verifies on the hosts of its selector and nowhere else.
-func TestANodeCannotSpeakToAnotherApplication(t *testing.T) {
+// A node signs with the assertion key for its own route selector, and only the hosts of that selector
+// publish the key.
+func TestNodeCannotSignAssertionsForOtherRoutes(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	token := m.issue(m.issuer("bill"), ana(), "billing", "billing.example.com")
-	m.read(token, "billing.example.com")
+	m.verify(token, "billing.example.com")
+
 	for _, host := range []string{"payroll.example.com", "a.pay.example.com", "auth.example.com",
 		"unknown.example.com"} {
 		body, _ := assertion.JWKS(m.view, host)
 		if strings.Contains(string(body), m.active("billing").KID) {
-			t.Errorf("%s is shown the key of billing's nodes", host)
+			t.Errorf("the JWKS of %s contains the key of billing's nodes, want it only on billing's host", host)
 		}
 		if !strings.Contains(string(body), m.active("").KID) {
-			t.Errorf("%s is not shown the key for every route", host)
+			t.Errorf("the JWKS of %s lacks the key of the nodes that serve every route", host)
 		}
 	}
 }
 
-func TestWithoutAKeyNothingIsAsserted(t *testing.T) {
+func TestAssertionFailsWithoutUsableSigningKey(t *testing.T) {
 	t.Parallel()
 	for name, change := range map[string]func(m *mesh){
 		"no key":      func(m *mesh) { m.commit(func(c *keyring.Contents) { clear(c.SigningKeys) }) },
@@ -235,18 +246,19 @@ func TestWithoutAKeyNothingIsAsserted(t *testing.T) {
 			route := m.view.Config.Route("billing")
 			issuer := m.issuer("eu")
 			if name == "no settings" || name == "revoked key" || name == "quarantined" {
-				m.issue(issuer, ana(), "billing", "billing.example.com") // in the cache, and not to be taken from there
+				m.issue(issuer, ana(), "billing", "billing.example.com") // fill the cache, which must not be used after the change
 			}
+
 			change(m)
 			told, err := issuer.For(m.view, ana(), route, "billing.example.com")
 			if !fault.Is(err, fault.Unavailable) || told.Token != "" {
-				t.Errorf("%q, %v", told.Token, err)
+				t.Errorf("For = %q, %v; want no token and Unavailable", told.Token, err)
 			}
 		})
 	}
 }
 
-func TestManyAtOnce(t *testing.T) {
+func TestConcurrentCallsSignWithKeyOfTheirView(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	issuer := m.issuer("eu")
@@ -255,6 +267,7 @@ func TestManyAtOnce(t *testing.T) {
 	second := m.view
 	old, next := first.Keyring.ActiveAssertionKey("eu-west", "").KID, m.active("").KID
 	route := first.Config.Route("billing")
+
 	var wg sync.WaitGroup
 	for worker := range 4 {
 		wg.Go(func() {
@@ -270,7 +283,8 @@ func TestManyAtOnce(t *testing.T) {
 				}
 				if parsed, err := jose.ParseSignedCompact(told.Token, []jose.SignatureAlgorithm{jose.ES256}); err != nil ||
 					parsed.Signatures[0].Protected.KeyID != kid {
-					t.Errorf("signed by another view's key: %v", err)
+					t.Errorf("the token does not parse (error %v) or has the wrong key ID, want the active key of the caller's view",
+						err)
 					return
 				}
 			}
@@ -309,7 +323,7 @@ func BenchmarkJWKS(b *testing.B) {
 	}
 }
 
-func TestClassAndDeviceAreAssertedAndNeverTakenFromAnotherToken(t *testing.T) {
+func TestACRAndDeviceClaimsAreNeverStaleFromCache(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	issuer := m.issuer("eu")
@@ -326,8 +340,10 @@ func TestClassAndDeviceAreAssertedAndNeverTakenFromAnotherToken(t *testing.T) {
 			}
 			return s
 		}
+
 		token := m.issue(issuer, subject(), "billing", "billing.example.com")
-		_, claims := m.read(token, "billing.example.com")
+		_, claims := m.verify(token, "billing.example.com")
+
 		want := map[string]any{"acr": nil, "device": nil}
 		if tc.acr != "" {
 			want["acr"] = tc.acr
@@ -336,10 +352,11 @@ func TestClassAndDeviceAreAssertedAndNeverTakenFromAnotherToken(t *testing.T) {
 			want["device"] = map[string]any{"authority": tc.authority, "id": tc.id, "serial": tc.serial}
 		}
 		if diff := cmp.Diff(want, map[string]any{"acr": claims["acr"], "device": claims["device"]}); diff != "" {
-			t.Errorf("%v: %s", tc, diff)
+			t.Errorf("case %v: acr and device claims mismatch (-want +got):\n%s", tc, diff)
 		}
+
 		if m.issue(issuer, subject(), "billing", "billing.example.com") != token {
-			t.Errorf("%v: the token is not used again", tc)
+			t.Errorf("case %v: a second identical call got a new token, want the cached one", tc)
 		}
 	}
 }

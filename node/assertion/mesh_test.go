@@ -42,8 +42,8 @@ name: finance
 cedar: '@id("finance") permit (principal in Group::"okta/finance", action, resource);'
 `
 
-// rule is a policy for billing that names another group.
-func rule(group string) string {
+// forbidGroupPolicy returns a policy for billing that names the given group.
+func forbidGroupPolicy(group string) string {
 	return `---
 kind: Policy
 name: more
@@ -52,8 +52,8 @@ cedar: '@id("more") forbid (principal, action, resource == Route::"billing") whe
 `
 }
 
-// mesh has a proxy "eu" for every route and "bill" for billing, each with an assertion key of its own slot,
-// sealed to it.
+// mesh is an in-memory mesh with two proxies: "eu" serves every route and "bill" only billing. Each has an
+// assertion key for its route selector, encrypted to that proxy.
 type mesh struct {
 	t       testing.TB
 	now     time.Time
@@ -74,6 +74,7 @@ func newMesh(t testing.TB) *mesh {
 			Groups: map[string]*keyring.RecipientGroup{}, Secrets: map[string]*keyring.Secret{},
 		},
 	}
+
 	m.apply(meshYAML)
 	m.join("eu", "")
 	m.join("bill", "billing")
@@ -113,6 +114,7 @@ func (m *mesh) join(id, selector string) {
 	if m.sealing[id], err = seal.GenerateSealingKey(); err != nil {
 		m.t.Fatal(err)
 	}
+
 	m.commit(func(c *keyring.Contents) {
 		c.Nodes[id] = &keyring.Node{
 			ID: id, Region: "eu-west", Roles: []keyring.Role{keyring.RoleProxy}, RouteSelector: selector,
@@ -122,7 +124,7 @@ func (m *mesh) join(id, selector string) {
 	})
 }
 
-// announce makes the next assertion key of a slot, as the leader does, and returns its kid.
+// announce creates the next assertion key for a route selector, as the leader does, and returns its key ID.
 func (m *mesh) announce(selector string) string {
 	m.t.Helper()
 	private, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
@@ -133,6 +135,7 @@ func (m *mesh) announce(selector string) string {
 	if err != nil {
 		m.t.Fatal(err)
 	}
+
 	record, err := keyring.AnnounceAssertionKey("eu-west", selector, spki, m.records.SigningKeys, m.now)
 	if err != nil {
 		m.t.Fatal(err)
@@ -141,12 +144,13 @@ func (m *mesh) announce(selector string) string {
 	if err != nil {
 		m.t.Fatal(err)
 	}
+
 	m.commit(func(c *keyring.Contents) { c.SigningKeys[record.KID] = &record })
 	m.seal(selector, record.KID, der)
 	return record.KID
 }
 
-// seal stores a secret of the slot's audience, whose key is made anew.
+// seal stores a secret for the selector's recipient group, which it recreates with a new group key.
 func (m *mesh) seal(selector, name string, plaintext []byte) {
 	m.t.Helper()
 	members := map[string][]byte{}
@@ -155,6 +159,7 @@ func (m *mesh) seal(selector, name string, plaintext []byte) {
 			members[id] = m.sealing[id].PublicKey()
 		}
 	}
+
 	group := keyring.AssertionGroup("eu-west", selector)
 	a, key, err := seal.NewRecipientGroup(group, members, m.now)
 	if err != nil {
@@ -164,6 +169,7 @@ func (m *mesh) seal(selector, name string, plaintext []byte) {
 	if err != nil {
 		m.t.Fatal(err)
 	}
+
 	m.commit(func(c *keyring.Contents) {
 		c.Groups[group] = &a
 		c.Secrets[group+"/"+name] = &secret

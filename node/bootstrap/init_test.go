@@ -15,7 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/bootstrap"
 )
 
-// startEtcd runs an etcd of one member and returns its URL.
+// startEtcd starts a single-member etcd cluster and returns its URL.
 func startEtcd(t *testing.T) string {
 	t.Helper()
 	c := embed.NewConfig()
@@ -25,20 +25,22 @@ func startEtcd(t *testing.T) string {
 		loopback
 	c.InitialCluster = c.InitialClusterFromName(c.Name)
 	c.ZapLoggerBuilder = embed.NewZapLoggerBuilder(zap.NewNop())
+
 	server, err := embed.StartEtcd(c)
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(server.Close)
+
 	select {
 	case <-server.Server.ReadyNotify():
 	case <-time.After(time.Minute):
-		t.Fatal("etcd is not ready")
+		t.Fatal("etcd did not become ready within a minute")
 	}
 	return "http://" + server.Clients[0].Addr().String()
 }
 
-func TestOneMeshIsMadeInAnEngine(t *testing.T) {
+func TestInitRejectsSecondMeshInSameStore(t *testing.T) {
 	t.Parallel()
 	for engine, store := range map[string]node.Store{
 		"raft": {}, "etcd": {Engine: "etcd", Endpoints: []string{startEtcd(t)}},
@@ -57,10 +59,10 @@ func TestOneMeshIsMadeInAnEngine(t *testing.T) {
 
 			made, err := bootstrap.Init(t.Context(), first)
 			if err != nil || made.MeshID == "" || made.Profile.Mesh != made.MeshID {
-				t.Fatalf("made %+v, %v", made, err)
+				t.Fatalf("Init = %+v, %v; want a mesh ID and a profile for that mesh", made, err)
 			}
 			if _, err := bootstrap.Init(t.Context(), again); !fault.Is(err, fault.Conflict) {
-				t.Errorf("a second mesh: error %v, want Conflict", err)
+				t.Errorf("second Init on the same store: got error %v, want Conflict", err)
 			}
 		})
 	}

@@ -28,8 +28,9 @@ func block(subject string) keyring.Denial {
 	return keyring.Denial{Kind: keyring.DenySubject, Value: subject, Block: true}
 }
 
-// listed returns the revocations that `iapmesh get restore` attributes to a node, such as "user dev/bob".
-func listed(status *iapmeshv1.RestorationStatus, node string) (out []string) {
+// revocationsFromNode returns the revocations that `iapmesh get restore` attributes to a node, such as
+// "user dev/bob".
+func revocationsFromNode(status *iapmeshv1.RestorationStatus, node string) (out []string) {
 	for _, d := range status.Refused {
 		if d.Source == "node/"+node {
 			out = append(out, d.Kind+" "+d.Value)
@@ -103,11 +104,11 @@ func TestRecoverKeepsRevocationsMadeWithoutQuorum(t *testing.T) {
 
 	survivor.Start()
 	pending := mesh.Pending()
-	if diff := cmp.Diff(want, listed(pending, survivorID), cmpopts.SortSlices(strings.Compare)); diff != "" {
+	if diff := cmp.Diff(want, revocationsFromNode(pending, survivorID), cmpopts.SortSlices(strings.Compare)); diff != "" {
 		t.Errorf("listed revocations (-want +got):\n%s", diff)
 	}
 	if slices.ContainsFunc(pending.Admins, func(a *iapmeshv1.Admin) bool { return a.Id == admin }) {
-		t.Error("confirming would reactivate the revoked administrator")
+		t.Error("the pending restore lists the revoked administrator, so confirming would reactivate it; want it omitted")
 	}
 
 	mesh.Confirm()
@@ -158,7 +159,7 @@ func TestRecoverVerifiesHeldDenials(t *testing.T) {
 	must.Do(t, err)
 
 	want := []string{"signing-key " + sessionKey, "user dev/old"}
-	if diff := cmp.Diff(want, listed(recovered.Status, survivorID)); diff != "" {
+	if diff := cmp.Diff(want, revocationsFromNode(recovered.Status, survivorID)); diff != "" {
 		t.Errorf("listed revocations (-want +got):\n%s", diff)
 	}
 	problems := recovered.Status.Problems

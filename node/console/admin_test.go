@@ -20,28 +20,28 @@ import (
 
 const ana, bob, mallory = "ana@example.com", "bob@example.com", "mallory@example.com"
 
-// admin is somebody with a browser at the console of one node.
-type admin struct {
+// consoleUser is a user with a browser at the console of one node.
+type consoleUser struct {
 	t       *testing.T
 	mesh    *nodetest.Mesh
 	at      *nodetest.Region
 	browser *dev.Browser
 }
 
-// answer is a page.
-type answer struct {
+// consolePage is a response of the console, with its body already read.
+type consolePage struct {
 	*http.Response
 	html string
-	text string // what a person reads
+	text string // the visible text, without markup
 }
 
 var (
-	hidden = regexp.MustCompile(`(?s)<style>.*?</style>|<script.*?</script>|<[^>]*>`)
-	inline = regexp.MustCompile(`</?time[^>]*>`)
-	spaces = regexp.MustCompile(`\s+`)
+	markupPattern  = regexp.MustCompile(`(?s)<style>.*?</style>|<script.*?</script>|<[^>]*>`)
+	timeTagPattern = regexp.MustCompile(`</?time[^>]*>`)
+	spaces         = regexp.MustCompile(`\s+`)
 )
 
-func (a *admin) read(resp *http.Response, err error) answer {
+func (a *consoleUser) read(resp *http.Response, err error) consolePage {
 	a.t.Helper()
 	if err != nil {
 		a.t.Fatal(err)
@@ -51,16 +51,17 @@ func (a *admin) read(resp *http.Response, err error) answer {
 	if err != nil {
 		a.t.Fatal(err)
 	}
+
 	resp.Body = io.NopCloser(bytes.NewReader(body))
-	text := hidden.ReplaceAllString(inline.ReplaceAllString(string(body), ""), " ")
-	return answer{resp, string(body), html.UnescapeString(spaces.ReplaceAllString(text, " "))}
+	text := markupPattern.ReplaceAllString(timeTagPattern.ReplaceAllString(string(body), ""), " ")
+	return consolePage{resp, string(body), html.UnescapeString(spaces.ReplaceAllString(text, " "))}
 }
 
-func stranger(t *testing.T, mesh *nodetest.Mesh, at *nodetest.Region) *admin {
-	return &admin{t: t, mesh: mesh, at: at, browser: mesh.Browser()}
+func signedOutUser(t *testing.T, mesh *nodetest.Mesh, at *nodetest.Region) *consoleUser {
+	return &consoleUser{t: t, mesh: mesh, at: at, browser: mesh.Browser()}
 }
 
-func (a *admin) triesToSignIn(user string) (page answer) {
+func (a *consoleUser) triesToSignIn(user string) (page consolePage) {
 	a.t.Helper()
 	a.mesh.Eventually("the identity provider answers in time", func() bool {
 		page = a.read(a.browser.SignIn(a.t.Context(), a.at.Console("/keys"), user, a.mesh.Password(user)))
@@ -69,59 +70,61 @@ func (a *admin) triesToSignIn(user string) (page answer) {
 	return page
 }
 
-func signIn(t *testing.T, mesh *nodetest.Mesh, at *nodetest.Region, user string) *admin {
+func signIn(t *testing.T, mesh *nodetest.Mesh, at *nodetest.Region, user string) *consoleUser {
 	t.Helper()
-	a := stranger(t, mesh, at)
+	a := signedOutUser(t, mesh, at)
 	if page := a.triesToSignIn(user); page.StatusCode != http.StatusOK || page.Request.URL.Path != "/keys" {
-		t.Fatalf("%s signs in: %s at %s: %s", user, page.Status, page.Request.URL, page.text)
+		t.Fatalf("sign-in of %s ended with %s at %s, want 200 at /keys: %s", user, page.Status, page.Request.URL, page.text)
 	}
 	return a
 }
 
-func (a *admin) token() string {
+func (a *consoleUser) token() string {
 	a.t.Helper()
 	c, ok := a.browser.Cookie(a.at.Console("/"), session.Cookie)
 	if !ok {
-		a.t.Fatal("the browser has no session")
+		a.t.Fatal("the browser has no console session cookie")
 	}
 	return c.Value
 }
 
-// has gives the browser a session.
-func (a *admin) has(token string) *admin {
+// withSession stores token as the browser's session cookie.
+func (a *consoleUser) withSession(token string) *consoleUser {
 	at, _ := url.Parse(a.at.Console("/"))
 	a.browser.Client.Jar.SetCookies(at, []*http.Cookie{{Name: session.Cookie, Value: token, Path: "/", Secure: true}})
 	return a
 }
 
-// send makes one request, and follows no redirect. headers are pairs.
-func (a *admin) send(ctx context.Context, method, path string, body io.Reader, headers ...string) (*http.Response, error) {
+// send makes one request and does not follow redirects. headers holds alternating names and values.
+func (a *consoleUser) send(ctx context.Context, method, path string, body io.Reader, headers ...string) (*http.Response, error) {
 	r, err := http.NewRequestWithContext(ctx, method, a.at.Console(path), body)
 	if err != nil {
 		return nil, err
 	}
+
 	r.Header.Set("Sec-Fetch-Site", "same-origin")
 	for i := 0; i < len(headers); i += 2 {
 		r.Header.Set(headers[i], headers[i+1])
 	}
+
 	client := *a.browser.Client
 	client.CheckRedirect = func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
 	return client.Do(r)
 }
 
-func (a *admin) get(path string, headers ...string) answer {
+func (a *consoleUser) get(path string, headers ...string) consolePage {
 	a.t.Helper()
 	return a.read(a.send(a.t.Context(), http.MethodGet, path, nil, headers...))
 }
 
-func (a *admin) isSignedIn() bool { return a.get("/keys").StatusCode == http.StatusOK }
+func (a *consoleUser) isSignedIn() bool { return a.get("/keys").StatusCode == http.StatusOK }
 
-// sees loads a page until it says all this.
-func (a *admin) sees(path string, words ...string) (page answer) {
+// sees reloads a page until its text contains all the given words.
+func (a *consoleUser) sees(path string, words ...string) (page consolePage) {
 	a.t.Helper()
 	defer func() {
 		if a.t.Failed() {
-			a.t.Logf("%s said: %s", path, page.text)
+			a.t.Logf("last text of page %s: %s", path, page.text)
 		}
 	}()
 	a.mesh.Eventually(path+" says "+strings.Join(words, "; "), func() bool {
@@ -136,10 +139,11 @@ func (a *admin) sees(path string, words ...string) (page answer) {
 	return page
 }
 
-// posts sends a form, again while no leader answers. fields are pairs; one called file is sent as a file.
-func (a *admin) posts(path string, fields ...string) (page answer) {
+// posts submits a form, and retries while no leader is available. fields holds alternating names and
+// values; the field named "file" is uploaded as a file.
+func (a *consoleUser) posts(path string, fields ...string) (page consolePage) {
 	a.t.Helper()
-	a.mesh.Eventually("a leader answers", func() bool {
+	a.mesh.Eventually("a leader is available to handle the form", func() bool {
 		page = a.postsOnce(path, fields...)
 		return page.StatusCode != http.StatusServiceUnavailable
 	})
@@ -147,7 +151,7 @@ func (a *admin) posts(path string, fields ...string) (page answer) {
 }
 
 // postsOnce is posts without retries.
-func (a *admin) postsOnce(path string, fields ...string) answer {
+func (a *consoleUser) postsOnce(path string, fields ...string) consolePage {
 	a.t.Helper()
 	var body bytes.Buffer
 	form := multipart.NewWriter(&body)
@@ -164,45 +168,45 @@ func (a *admin) postsOnce(path string, fields ...string) answer {
 	return a.read(a.send(a.t.Context(), http.MethodPost, path, &body, "Content-Type", form.FormDataContentType()))
 }
 
-// changes is posts that must succeed. It returns the page to which the browser is sent.
-func (a *admin) changes(path string, fields ...string) string {
+// changes is like posts, but the form must succeed. It returns the redirect target.
+func (a *consoleUser) changes(path string, fields ...string) string {
 	a.t.Helper()
 	page := a.posts(path, fields...)
 	if page.StatusCode != http.StatusSeeOther {
-		a.t.Fatalf("POST %s %q: %s: %s", path, fields, page.Status, page.text)
+		a.t.Fatalf("POST %s %q: status = %s, want 303: %s", path, fields, page.Status, page.text)
 	}
 	return page.Header.Get("Location")
 }
 
-// field is the value of a hidden field.
-func (p answer) field(t *testing.T, name string) string {
+// field returns the value of a hidden form field.
+func (p consolePage) field(t *testing.T, name string) string {
 	t.Helper()
 	found := regexp.MustCompile(`name="` + name + `" value="([^"]*)"`).FindStringSubmatch(p.html)
 	if found == nil {
-		t.Fatalf("no field %s: %s", name, p.text)
+		t.Fatalf("the page has no form field %s: %s", name, p.text)
 	}
 	return html.UnescapeString(found[1])
 }
 
-// events is the stream of a page.
-type events struct {
+// eventStream reads the server-sent events of a page.
+type eventStream struct {
 	t     *testing.T
 	lines *bufio.Scanner
 }
 
-func (a *admin) watches(path string) events {
+func (a *consoleUser) watches(path string) eventStream {
 	a.t.Helper()
 	ctx, cancel := context.WithTimeout(a.t.Context(), nodetest.Patience)
 	a.t.Cleanup(cancel)
 	resp, err := a.send(ctx, http.MethodGet, path, nil, "Accept", "text/event-stream")
 	if err != nil || resp.Header.Get("Content-Type") != "text/event-stream" {
-		a.t.Fatalf("stream of %s: %v, %v", path, resp, err)
+		a.t.Fatalf("open the event stream of %s: response %v, error %v; want text/event-stream", path, resp, err)
 	}
-	return events{a.t, bufio.NewScanner(resp.Body)}
+	return eventStream{a.t, bufio.NewScanner(resp.Body)}
 }
 
-// until reads until a line has this text, and reports whether that came before the stream's end.
-func (e events) until(text string) bool {
+// until reads until a line contains text, and returns false if the stream ends first.
+func (e eventStream) until(text string) bool {
 	e.t.Helper()
 	for e.lines.Scan() {
 		if strings.Contains(e.lines.Text(), text) {

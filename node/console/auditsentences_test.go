@@ -12,7 +12,7 @@ import (
 )
 
 // recordLinkAfter returns the first link to a record's page that follows a text.
-func recordLinkAfter(t *testing.T, page answer, text string) string {
+func recordLinkAfter(t *testing.T, page consolePage, text string) string {
 	t.Helper()
 	_, rest, _ := strings.Cut(page.html, text)
 	link := regexp.MustCompile(`/audit/record\?[^"]+`).FindString(rest)
@@ -40,7 +40,7 @@ func TestAuditRowsAreSentencesWithFoldedFollowUps(t *testing.T) {
 		excluded, "Removed an old gossip key")
 	for _, field := range []string{"gone:", "grace:", "reauthenticate:"} {
 		if strings.Contains(page.text, field) {
-			t.Errorf("the list shows the field %q: %s", field, page.text)
+			t.Errorf("the audit list shows the raw field %q, want only sentences: %s", field, page.text)
 		}
 	}
 
@@ -49,7 +49,7 @@ func TestAuditRowsAreSentencesWithFoldedFollowUps(t *testing.T) {
 	_, fold, _ := strings.Cut(html.UnescapeString(row), "<details")
 	if !strings.Contains(fold, excluded) || !strings.Contains(fold, "Removed an old gossip key") ||
 		strings.Count(page.text, excluded) != 1 {
-		t.Errorf("the leader's work is not folded under the quarantine: %s", page.text)
+		t.Errorf("the leader's follow-up key rotations are not folded under the quarantine row: %s", page.text)
 	}
 
 	link := recordLinkAfter(t, page, "Blocked "+mallory)
@@ -59,8 +59,8 @@ func TestAuditRowsAreSentencesWithFoldedFollowUps(t *testing.T) {
 	viewer.sees(recordLinkAfter(t, viewer.sees("/audit?answer=search", "Searched the audit log: "),
 		"Searched the audit log: "), "detail.action audit.search")
 
-	if page := stranger(t, mesh, west).get(link); strings.Contains(page.text, mallory) {
-		t.Errorf("a record is shown without a console role: %s", page.text)
+	if page := signedOutUser(t, mesh, west).get(link); strings.Contains(page.text, mallory) {
+		t.Errorf("a signed-out user can read an audit record, want it hidden: %s", page.text)
 	}
 	for path, want := range map[string]int{
 		link + "999":             http.StatusNotFound,

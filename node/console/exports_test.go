@@ -27,7 +27,8 @@ func TestConsoleWarnsAboutExports(t *testing.T) {
 		c.Audit.Export = []export.Config{{Name: "siem", File: filepath.Join(t.TempDir(), "audit.jsonl")}}
 	})
 	exporting.Start()
-	mesh.Eventually("the leader warns", func() bool {
+
+	mesh.Eventually("the leader warns about the missing audit export", func() bool {
 		return slices.ContainsFunc(mesh.Status().Warnings,
 			func(w *iapmeshv1.Warning) bool { return w.Code == diag.WarnAuditExportMissing })
 	})

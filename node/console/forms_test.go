@@ -21,20 +21,20 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// submitsForm opens a form and sends it.
-func (a *admin) submitsForm(path string, fields ...string) answer {
+// submitsForm loads a form, submits it with the given fields, and returns the preview.
+func (a *consoleUser) submitsForm(path string, fields ...string) consolePage {
 	a.t.Helper()
 	return a.posts(path, append(fields, "version", a.sees(path, "Preview the").field(a.t, "version"))...)
 }
 
 // confirmsPreview presses the apply button.
-func (a *admin) confirmsPreview(preview answer) answer {
+func (a *consoleUser) confirmsPreview(preview consolePage) consolePage {
 	a.t.Helper()
 	return a.posts("/access/change", a.confirmation(preview)...)
 }
 
 // confirmation returns the fields that the apply button sends.
-func (a *admin) confirmation(preview answer) []string {
+func (a *consoleUser) confirmation(preview consolePage) []string {
 	a.t.Helper()
 	fields := []string{"do", "apply", "reason", "<b>why</b>"}
 	for _, name := range []string{"again", "bases", "delete", "next", "reason_prefix"} {
@@ -43,25 +43,26 @@ func (a *admin) confirmation(preview answer) []string {
 	return fields
 }
 
-// appliesPreview waits until the change is in force, and returns the next page.
-func (a *admin) appliesPreview(preview answer, words ...string) answer {
+// appliesPreview confirms a preview, waits until the change is in force, and returns the resulting page.
+func (a *consoleUser) appliesPreview(preview consolePage, words ...string) consolePage {
 	a.t.Helper()
 	page := a.confirmsPreview(preview).formSays(a.t, http.StatusSeeOther)
 	return a.sees(page.Header.Get("Location"), append(words, "in force on 1 of 1")...)
 }
 
-// formSays looks for words in the text and in the markup.
-func (p answer) formSays(t *testing.T, status int, words ...string) answer {
+// formSays checks the page's status, and that its text or markup contains all the given words.
+func (p consolePage) formSays(t *testing.T, status int, words ...string) consolePage {
 	t.Helper()
 	for _, w := range append(words, "") {
 		if p.StatusCode != status || !strings.Contains(p.text+p.html, w) {
-			t.Fatalf("want %d and %q, got %s: %s", status, w, p.Status, p.text)
+			t.Fatalf("want status %d and the text %q, got %s: %s", status, w, p.Status, p.text)
 		}
 	}
 	return p
 }
 
-// applicationInput is a valid form. The first value of a field counts, so fields override the defaults.
+// applicationInput returns valid input for the new-application form. The console uses the first value of
+// each field, so fields override the defaults.
 func applicationInput(fields ...string) []string {
 	return append(fields, "name", "wiki", "host", "wiki.localhost", "upstream", "http://127.0.0.1:1",
 		"provider", "dev", "group", "dev/finance")
@@ -78,7 +79,7 @@ func TestFormsAddApplications(t *testing.T) {
 		"ssh": {"upstream", "ssh://127.0.0.1:1", "accounts", "deploy, root",
 			"host_key", "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIHW7pQ0m2Yc1r8kK3dVf6sLx9TgB4nZe5uJaXo0iNhRw"},
 	}
-	submit := func(kind string, fields ...string) answer {
+	submit := func(kind string, fields ...string) consolePage {
 		return a.submitsForm("/access/new?type="+kind, applicationInput(append(fields, valid[kind]...)...)...)
 	}
 
@@ -96,7 +97,7 @@ func TestFormsAddApplications(t *testing.T) {
 	}
 	pasted := submit("ssh", "host_key", "-----BEGIN OPENSSH PRIVATE KEY-----\r\nTOPSECRET\r\n")
 	if strings.Contains(pasted.formSays(t, http.StatusBadRequest, `id="host_key-error"`).html, "TOPSECRET") {
-		t.Error("a pasted private key is sent back")
+		t.Error("the error page echoes the pasted private key, want it omitted")
 	}
 
 	submit("ssh").formSays(t, http.StatusOK, "- root")
@@ -108,7 +109,7 @@ func TestFormsAddApplications(t *testing.T) {
 	a.appliesPreview(web, "Finish setting up wiki", "DNS", "Certificate To do", "Upstream To do")
 	a.confirmsPreview(web).formSays(t, http.StatusSeeOther) // the second half of a double click
 	if other := a.sees("/access/route/echo/setup", "DNS Done"); strings.Contains(other.text, "covers wiki") {
-		t.Errorf("another route shows the problem of wiki: %s", other.text)
+		t.Errorf("the setup page of echo shows a problem of the route wiki: %s", other.text)
 	}
 	a.sees("/access/new?type=database", "iapmesh set secret NAME --region REGION")
 	a.sees("/access/resources/IdentityProvider/dev", "iapmesh set secret ")
@@ -169,7 +170,7 @@ func TestFormsGrantRequireRevokeDeleteAndUndo(t *testing.T) {
 	a.appliesPreview(a.submitsForm(newest))
 	a.sees(newest, "already undone")
 	if after := a.get(editor + "/download").html; after != before {
-		t.Errorf("after the undo:\n%s\nwant:\n%s", after, before)
+		t.Errorf("billing after undoing its deletion:\n%s\nwant:\n%s", after, before)
 	}
 }
 
@@ -215,7 +216,7 @@ func TestFormsDetectConcurrentChangesAndRefuseViewers(t *testing.T) {
 		route + "/require": {"mfa", "1h"}, editor: {"yaml", openBilling}, editor + "/delete": nil,
 	}
 
-	versions, previews := map[string]string{}, map[string]answer{}
+	versions, previews := map[string]string{}, map[string]consolePage{}
 	for path, fields := range forms {
 		versions[path], previews[path] = a.get(path).field(t, "version"), a.submitsForm(path, fields...)
 		viewer.sees(path, "Only owners can apply a change")
@@ -230,7 +231,7 @@ func TestFormsDetectConcurrentChangesAndRefuseViewers(t *testing.T) {
 		stale := a.posts(path, append(fields, "version", versions[path])...).
 			formSays(t, http.StatusConflict, append(fields, "since you opened the form")...)
 		if path == editor && stale.field(t, "version") != versions[path] {
-			t.Error("resending the editor would overwrite the other change")
+			t.Error("the conflict page of the YAML editor has a new version, so resubmitting would overwrite the other change; want the old version")
 		}
 	}
 
@@ -240,7 +241,7 @@ func TestFormsDetectConcurrentChangesAndRefuseViewers(t *testing.T) {
 	viewer.confirmsPreview(a.submitsForm(newest)).formSays(t, http.StatusForbidden)
 }
 
-func TestFormsWarnOfTerraformAndCI(t *testing.T) {
+func TestFormsWarnAboutResourcesManagedByTerraformOrCI(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -249,7 +250,7 @@ func TestFormsWarnOfTerraformAndCI(t *testing.T) {
 	req := &iapmeshv1.ApplyRequest{Owners: map[string]string{"Route/billing": "state"}, Resources: []*iapmeshv1.Resource{
 		{Kind: "Route", Name: "billing", Spec: must.Get(resource.Parse("", []byte(openBilling)))[0].JSON},
 		{Kind: "Zone", Name: "prod", Spec: []byte(`{"kind":"Zone","name":"prod"}`), Source: "terraform"}}}
-	mesh.Eventually("Terraform applies", func() bool {
+	mesh.Eventually("the resources are applied as Terraform", func() bool {
 		return mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
 			_, err := iapmeshv1.NewConfigServiceClient(conn).Apply(ctx, req, o...)
 			return err
@@ -274,8 +275,8 @@ func TestFormsWarnOfTerraformAndCI(t *testing.T) {
 	}
 	a.sees("/access/resources", "crm Managed by CI", "echo Route")
 
-	// One person's uploads and forms are different writers.
-	upload := func() answer { return a.posts("/access/change", "file", crm+"title: Uploaded\n") }
+	// Uploads and forms count as different writers, even for the same person.
+	upload := func() consolePage { return a.posts("/access/change", "file", crm+"title: Uploaded\n") }
 	a.appliesPreview(upload().formSays(t, http.StatusOK, note))
 	a.appliesPreview(a.submitsForm("/access/resources/Route/crm", "yaml", crm+"title: Edited again\n"))
 	upload().formSays(t, http.StatusOK, "Check before you apply", "View that change")
@@ -303,7 +304,7 @@ func signInAsCI(t *testing.T, mesh *nodetest.Mesh) func(file string) {
 	}
 }
 
-func TestFormsKeepAChangeThatNoLeaderConfirms(t *testing.T) {
+func TestFormKeepsChangeForRetryWithoutLeader(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 

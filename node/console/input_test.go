@@ -53,7 +53,7 @@ func TestEveryFormKeepsItsInputAfterTheSessionExpires(t *testing.T) {
 	const edit = "name: my-edit\ntitle: \"><marquee>"
 	for _, pattern := range allPatterns() {
 		if path, ok := strings.CutPrefix(pattern, "POST "); ok {
-			page := answer{html: post(path, "same-origin", edit, key)}
+			page := consolePage{html: post(path, "same-origin", edit, key)}
 			if page.field(t, "yaml") != edit || strings.Contains(page.html, "<marquee>") {
 				t.Errorf("%s does not return the input as text: %s", path, page.html)
 			}
@@ -67,13 +67,13 @@ func TestEveryFormKeepsItsInputAfterTheSessionExpires(t *testing.T) {
 		"private key":    {post(path, "same-origin", "-----BEGIN PRIVATE KEY-----\n"+edit, key), reload},
 	} {
 		if strings.Contains(tc.page, "my-edit") || !strings.Contains(tc.page, tc.want) {
-			t.Errorf("%s: want %q and no input: %s", name, tc.want, tc.page)
+			t.Errorf("%s: want the text %q and the input not echoed, got: %s", name, tc.want, tc.page)
 		}
 	}
 }
 
 // Only the browser insists on a reason, because scripts may post the forms without one.
-func TestFormsAskForANonBlankReason(t *testing.T) {
+func TestOnlyBrowserRequiresNonBlankReason(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -92,11 +92,11 @@ func TestRefusedCLISignInCanBeCancelled(t *testing.T) {
 
 	mesh := nodetest.StartWithConsole(t, "eu-west")
 	mesh.SetConsoleRoles("owners: [dev/engineering], command_line: true")
-	user := stranger(t, mesh, mesh.In("eu-west"))
+	user := signedOutUser(t, mesh, mesh.In("eu-west"))
 	const state = "state=0123456789abcdef"
 	link := user.at.Console(adminsession.PathLogin + "?key=u-aaaaaaaaaaaaaaaa&port=4000&" + state)
 
-	mesh.Eventually("the refusal links to the CLI", func() bool {
+	mesh.Eventually("the refusal page links back to the CLI with access_denied", func() bool {
 		page := user.read(user.browser.SignIn(t.Context(), link, bob, mesh.Password(bob)))
 		return strings.Contains(page.html, `href="http://127.0.0.1:4000/?error=access_denied&amp;`+state)
 	})

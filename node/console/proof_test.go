@@ -16,7 +16,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestTheProofKnowsAnAcceptedLoss(t *testing.T) {
+func TestProofPageShowsAcceptedLoss(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -24,14 +24,16 @@ func TestTheProofKnowsAnAcceptedLoss(t *testing.T) {
 	only := mesh.In("eu-west")
 	signIn(t, mesh, only, bob)
 	recorded(t, mesh, bob, "console.sign_in")
+
 	only.Stop()
 	if err := os.RemoveAll(filepath.Join(only.DataDir(), node.CollectDir)); err != nil {
 		t.Fatal(err)
 	}
 	only.Start()
 	only.AwaitReady()
+
 	a := signIn(t, mesh, only, ana)
-	recorded(t, mesh, ana, "console.sign_in") // so all that the node still had has arrived
+	recorded(t, mesh, ana, "console.sign_in") // all records that the node still had have now arrived
 	a.changes("/audit/proof", "do", "check")
 	a.sees("/audit/proof", "Not verified: the audit log has lost records", "missing: ", "An owner can accept")
 
@@ -48,21 +50,23 @@ func TestTheProofKnowsAnAcceptedLoss(t *testing.T) {
 	}); err != nil {
 		t.Fatal(err)
 	}
+
 	a.changes("/audit/proof", "do", "check")
 	if page := a.sees("/audit/proof", "an owner accepted the loss", "the disk failed",
 		"accepted as lost: "); strings.Contains(page.text, "Not verified") {
-		t.Error(page.text)
+		t.Errorf("the proof page says \"Not verified\" after the loss was accepted: %s", page.text)
 	}
 }
 
-func TestTheProofNamesAnUnknownEnd(t *testing.T) {
+func TestProofPageReportsUnknownEndOfLog(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
 	mesh := nodetest.StartWithConsole(t, "eu-west")
 	proxy := mesh.AddNode("px", "proxy")
 	a := signIn(t, mesh, mesh.In("eu-west"), ana)
-	mesh.Eventually("its log is stored", func() bool { return proxy.Node().AuditLogEnd.GetStored() > 0 })
+	mesh.Eventually("the aggregator has stored the proxy's log", func() bool { return proxy.Node().AuditLogEnd.GetStored() > 0 })
+
 	mesh.RevokeNode(proxy.Config().Name)
 	a.changes("/audit/proof", "do", "check")
 	a.sees("/audit/proof", "Not verified: the end of the audit log of", "End not verified", "it is no longer in the mesh",

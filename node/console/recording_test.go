@@ -28,15 +28,17 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// onlyOwnersGetContent records the arguments of a call at edge, which is only a proxy.
-func onlyOwnersGetContent(t *testing.T, owner *admin, edge *nodetest.Region, application string) {
+// checkOnlyOwnersReadRecordings records the arguments of an MCP call at edge, which is only a proxy, and
+// checks that only owners can read them.
+func checkOnlyOwnersReadRecordings(t *testing.T, owner *consoleUser, edge *nodetest.Region, application string) {
 	t.Helper()
 	mesh, west := owner.mesh, owner.at
 	mesh.AwaitRollout(mesh.Apply(fmt.Sprintf("{kind: Route, name: tools, hosts: [echo.localhost], path: /tools, "+
 		"mcp: {}, audit: {content: true}, allow: [{anyone: true}], upstreams: [{url: %q, region: edge}]}", application)))
+
 	const arguments = `{"q":"<script>` + "\u202e" + `"}`
 	var id string
-	mesh.Eventually("the call is answered", func() bool {
+	mesh.Eventually("the application answers the MCP call", func() bool {
 		resp, err := owner.browser.Client.Post(west.URL(nodetest.EchoHost, "/tools"), "application/json",
 			strings.NewReader(`{"jsonrpc":"2.0","id":1,"method":"tools/call","params":{"name":"find","arguments":`+
 				arguments+`}}`))
@@ -46,34 +48,38 @@ func onlyOwnersGetContent(t *testing.T, owner *admin, edge *nodetest.Region, app
 		id = resp.Header.Get("X-Request-Id")
 		return owner.read(resp, nil).StatusCode == http.StatusTeapot
 	})
+
 	path := "/requests/" + id
 	owner.sees(path, "Show the recording")
 	if page := owner.sees(path+"/recording", `{"q":"<script>\u202e"}`); strings.Contains(page.text, "missing") ||
 		!strings.Contains(page.html, "&lt;script&gt;") {
-		t.Errorf("the transcript: %s", page.html)
+		t.Errorf("the transcript is incomplete or does not escape the arguments: %s", page.html)
 	}
 	if file := owner.get(path + "/recording.cast"); !strings.HasPrefix(file.html, `{"version":2,`) ||
 		!strings.Contains(file.html, `<script>\u202e`) ||
 		file.Header.Get("Content-Disposition") != `attachment; filename="recording-`+id[:audit.ShortID]+`.cast"` {
-		t.Errorf("the file: %v %s", file.Header, file.html)
+		t.Errorf("want a version 2 .cast attachment that contains the arguments, got headers %v and body %s",
+			file.Header, file.html)
 	}
+
 	if events := mesh.Records(&iapmeshv1.QueryRequest{Kind: "event", RequestId: id}); len(events) != 1 ||
 		!strings.HasPrefix(events[0].Id, edge.NodeID()) {
-		t.Errorf("only the node that connects to the application writes events: %v", events)
+		t.Errorf("event records = %v, want one, written by the node that connects to the application", events)
 	}
 	for _, r := range mesh.Records(&iapmeshv1.QueryRequest{RequestId: id}) {
 		if strings.Contains(string(r.Record), "sha256") {
-			t.Errorf("a viewer can test a guess of the arguments by %s", r.Record)
+			t.Errorf("a record that viewers can read contains a hash, which would let them test guesses of the arguments: %s",
+				r.Record)
 		}
 	}
 
 	viewer := signIn(t, mesh, west, bob)
-	for who, link := range map[*admin]string{owner: path + `/recording"`, viewer: path + `"`} {
+	for who, link := range map[*consoleUser]string{owner: path + `/recording"`, viewer: path + `"`} {
 		list := who.sees("/recordings?route=tools&server=ECHO", "1 recording", "Tool echo.localhost",
 			id[:audit.ShortID],
 			"iapmesh get recordings --route tools --server ECHO")
 		if !strings.Contains(list.html, link) || strings.Contains(list.text, "script") {
-			t.Errorf("the list has content, or lacks the link %s: %s", link, list.html)
+			t.Errorf("the list of recordings shows recorded content or lacks the link %s: %s", link, list.html)
 		}
 	}
 
@@ -86,22 +92,24 @@ func onlyOwnersGetContent(t *testing.T, owner *admin, edge *nodetest.Region, app
 		"last=2020-01-01", "first=2999-01-01"} {
 		page := viewer.sees("/recordings?"+other, "No matching recordings")
 		if strings.Contains(page.text, "full email address") != strings.HasPrefix(other, "user=") {
-			t.Errorf("the advice for %s: %s", other, page.text)
+			t.Errorf("search %s: want the hint about the full email address only for user searches, got: %s", other, page.text)
 		}
 	}
 	viewer.sees("/recordings?first=2020-01-02&zone=Asia/Tokyo", "--since 2020-01-02T00:00:00+09:00")
 	viewer.sees("/recordings?first=2020-01-02&last=2020-01-01", "The search did not run", "before the first day")
+
 	if page := owner.get("/requests/not-a-request/recording"); !strings.Contains(page.text, "is not a request id") {
-		t.Errorf("a text that is no id gets %s: %s", page.Status, page.text)
+		t.Errorf("a malformed request ID gets %s, want the text \"is not a request id\": %s", page.Status, page.text)
 	}
 	if page := viewer.sees(path, "owners can read it"); strings.Contains(page.text, "Show the recording") {
-		t.Errorf("a viewer gets a link: %s", page.text)
+		t.Errorf("a viewer is offered a link to the recording, want none: %s", page.text)
 	}
-	for _, page := range []answer{viewer.get(path + "/recording"), viewer.get(path + "/recording.cast")} {
+	for _, page := range []consolePage{viewer.get(path + "/recording"), viewer.get(path + "/recording.cast")} {
 		if page.StatusCode != http.StatusForbidden || !strings.Contains(page.text, "requires the role owner") {
-			t.Errorf("a viewer gets %s: %s", page.Status, page.text)
+			t.Errorf("recording as a viewer: status = %s, want 403 requiring the role owner: %s", page.Status, page.text)
 		}
 	}
+
 	for name, c := range map[string]struct {
 		from            *nodetest.Region
 		protocol, token string
@@ -111,17 +119,18 @@ func onlyOwnersGetContent(t *testing.T, owner *admin, edge *nodetest.Region, app
 		"a viewer": {west, peer.ProtoConsole, viewer.token(), codes.PermissionDenied},
 		"a proxy":  {edge, peer.ProtoAudit, owner.token(), codes.PermissionDenied},
 	} {
-		stream, err := iapmeshv1.NewRecordingServiceClient(dial(t, steal(t, c.from), west, c.protocol)).ReadRecording(
+		stream, err := iapmeshv1.NewRecordingServiceClient(dial(t, stealIdentity(t, c.from), west, c.protocol)).ReadRecording(
 			metadata.AppendToOutgoingContext(t.Context(), session.MetadataKey, c.token),
 			&iapmeshv1.ReadRecordingRequest{RequestId: id[:audit.ShortID]})
 		if err == nil {
 			_, err = stream.Recv()
 		}
 		if status.Code(err) != c.want {
-			t.Errorf("%s asks the aggregator: %v", name, err)
+			t.Errorf("ReadRecording at the aggregator as %s: got error %v, want code %v", name, err, c.want)
 		}
 	}
-	mesh.Eventually("the readings at the console and at the aggregator are recorded", func() bool {
+
+	mesh.Eventually("the reads through the console and through the aggregator are both recorded", func() bool {
 		read := map[string]string{}
 		for _, found := range mesh.Records(&iapmeshv1.QueryRequest{Kind: "admin"}) {
 			if r, _ := audit.Decode(found.Record); r.Detail["action"] == "recording.read" {
@@ -130,27 +139,29 @@ func onlyOwnersGetContent(t *testing.T, owner *admin, edge *nodetest.Region, app
 		}
 		return read[id] == ana && read[id[:audit.ShortID]] == ana && len(read) == 2
 	})
+
 	awaitRefusedReading(mesh, id, west)                 // at the console
 	awaitRefusedReading(mesh, id[:audit.ShortID], west) // over gRPC
-	for range 100 {                                     // as many as an explanation reads at first
+	for range 100 {                                     // as many records as an explanation reads in its first query
 		owner.get(path + "/recording.cast")
 	}
+
 	for _, asked := range []string{id, id[:audit.ShortID]} {
 		for _, req := range []*iapmeshv1.QueryRequest{{Kind: "admin", Text: asked},
 			{Kind: "admin", RequestId: asked}} {
-			mesh.Eventually("the id finds all readings", func() bool { return len(mesh.Records(req)) == 103 })
+			mesh.Eventually("a search for the request ID finds all 103 records of reads", func() bool { return len(mesh.Records(req)) == 103 })
 		}
 		viewer.sees("/requests/"+asked, "owners can read it")
 		if page := viewer.sees("/audit?q=" + asked); !strings.Contains(page.html, path+`">Requested recording `) {
-			t.Errorf("no reading links to the request: %s", page.html)
+			t.Errorf("no audit row about a read links to the request: %s", page.html)
 		}
 	}
-	aControlNodeRecordsEachReading(t, viewer, edge)
+	checkControlNodeRecordsEachRead(t, viewer, edge)
 }
 
-// aControlNodeRecordsEachReading reads as the command line does, at an aggregator that is no control node. It
-// ends the mesh.
-func aControlNodeRecordsEachReading(t *testing.T, viewer *admin, edge *nodetest.Region) {
+// checkControlNodeRecordsEachRead reads a recording as the CLI does, at an aggregator that is not a control
+// node. It stops the control node, so the mesh is unusable afterwards.
+func checkControlNodeRecordsEachRead(t *testing.T, viewer *consoleUser, edge *nodetest.Region) {
 	t.Helper()
 	mesh, west := viewer.mesh, viewer.at
 	key := mesh.IssueKey("store", func(r *iapmeshv1.IssueKeyRequest) {
@@ -158,11 +169,13 @@ func aControlNodeRecordsEachReading(t *testing.T, viewer *admin, edge *nodetest.
 	})
 	store := mesh.AddNodeWithKey(key.File, "store", "aggregator")
 	id := store.NodeID()
+
 	client, err := mesh.Profile().Dial()
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer client.Close()
+
 	readAs := func(client *profile.Client, within time.Duration) error {
 		ctx, cancel := context.WithTimeout(t.Context(), within)
 		defer cancel()
@@ -180,11 +193,13 @@ func aControlNodeRecordsEachReading(t *testing.T, viewer *admin, edge *nodetest.
 			})
 	}
 	read := func(within time.Duration) error { return readAs(client, within) }
+
 	if err := read(nodetest.Patience); err != nil {
 		t.Fatal(err)
 	}
+
 	var r audit.Record
-	mesh.Eventually("the reading is recorded", func() bool {
+	mesh.Eventually("the read of the recording is in the audit log", func() bool {
 		all := slices.Concat(west.Records(&iapmeshv1.QueryRequest{Kind: "admin"}),
 			store.Records(&iapmeshv1.QueryRequest{Kind: "admin"}))
 		return slices.ContainsFunc(all, func(found *iapmeshv1.QueryResponse) bool {
@@ -194,13 +209,16 @@ func aControlNodeRecordsEachReading(t *testing.T, viewer *admin, edge *nodetest.
 	})
 	owner, isAdmin := strings.CutPrefix(r.Actor.Subject, "admin/")
 	if !isAdmin || r.Node != west.NodeID() || r.Detail["aggregator"] != id {
-		t.Errorf("the record: %+v", r)
+		t.Errorf("record of the read = %+v, want it written by the control node, naming the administrator and the aggregator",
+			r)
 	}
+
 	for name, from := range map[string]*nodetest.Region{owner: edge, "nobody": store} {
-		_, err := iapmeshv1.NewReadingServiceClient(dial(t, steal(t, from), west, peer.ProtoMesh)).RecordReading(
+		_, err := iapmeshv1.NewReadingServiceClient(dial(t, stealIdentity(t, from), west, peer.ProtoMesh)).RecordReading(
 			t.Context(), &iapmeshv1.RecordReadingRequest{Admin: name, RequestId: "0123456789"})
 		if status.Code(err) != codes.PermissionDenied {
-			t.Errorf("%s says that %s reads: %v", from.Name, name, err)
+			t.Errorf("RecordReading from node %s for administrator %s: got error %v, want PermissionDenied",
+				from.Name, name, err)
 		}
 	}
 
@@ -215,10 +233,11 @@ func aControlNodeRecordsEachReading(t *testing.T, viewer *admin, edge *nodetest.
 	viewer.sees("/recordings", "ggregator store-1")
 	store.Start()
 	store.AwaitReady()
-	mesh.Eventually("the aggregator is back", func() bool { return read(nodetest.Patience) == nil })
+	mesh.Eventually("the restarted aggregator serves recordings again", func() bool { return read(nodetest.Patience) == nil })
+
 	west.Stop()
 	if read(500*time.Millisecond) == nil {
-		t.Error("the aggregator answers although no control node has recorded the reading")
+		t.Error("the aggregator served a recording although no control node could record the read, want an error")
 	}
 }
 

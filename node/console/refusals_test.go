@@ -42,7 +42,8 @@ func TestEveryRefusedRPCIsRecordedOnce(t *testing.T) {
 	nodes := must.Get(viewer.Dial())
 	defer nodes.Close()
 
-	// Doctor is normal use, and recordings have their own action. The last call marks the end.
+	// Refused doctor calls are part of normal use, and recordings have their own audit action, so both are
+	// skipped. The last call marks the end of the records to compare.
 	const last = iapmeshv1.KeyService_IssueKey_FullMethodName
 	skipped := []string{last, iapmeshv1.DoctorService_Diagnose_FullMethodName,
 		iapmeshv1.RecordingService_ReadRecording_FullMethodName}
@@ -60,7 +61,7 @@ func TestEveryRefusedRPCIsRecordedOnce(t *testing.T) {
 		var want, got []string
 		for _, method := range methods {
 			if err := fault.FromStatus(call(method, new(emptypb.Empty))); !fault.Is(err, fault.Denied) {
-				t.Fatalf("%s at %s: %v", method, at.Name, err)
+				t.Fatalf("%s at %s as a viewer: got error %v, want Denied", method, at.Name, err)
 			}
 			want = append(want, strings.TrimPrefix(method, "/iapmesh.v1."))
 		}
@@ -73,14 +74,15 @@ func TestEveryRefusedRPCIsRecordedOnce(t *testing.T) {
 			got = append(got, r.Detail["call"])
 			if r.Kind != audit.KindAdmin || r.Detail["action"] != "call.denied" || r.SourceIP != clientIP ||
 				r.Actor.SessionID != viewer.Session.ID || r.Reason == "" {
-				t.Errorf("recorded as %+v", r)
+				t.Errorf("refusal record = %+v, want an admin record with action call.denied, the client's address, the viewer's session and a reason",
+					r)
 			}
 		}
 
 		slices.Sort(got)
 		slices.Sort(want)
 		if !slices.Equal(got, want) {
-			t.Errorf("%s has recorded %q, want %q", at.Name, got, want)
+			t.Errorf("refused calls recorded by %s = %q, want %q", at.Name, got, want)
 		}
 	}
 }
@@ -108,7 +110,7 @@ func TestConsoleRecordsRefusalsAndSources(t *testing.T) {
 	viewer.posts("/access/change", "file", openBilling)
 
 	if page := viewer.posts("/keys/spare", "do", "suspend"); page.StatusCode != http.StatusForbidden {
-		t.Fatalf("a viewer suspends a key: %s", page.Status)
+		t.Fatalf("suspending a key as a viewer: status = %s, want 403", page.Status)
 	}
 	got := scenario.RefusalsUntil(t, mesh, bob, scenario.IsCall("KeyService/SuspendKey"))
 	if len(got) != 1 || got[0].SourceIP != clientIP || got[0].Detail["target"] == "" {
@@ -120,7 +122,7 @@ func TestConsoleRecordsRefusalsAndSources(t *testing.T) {
 		t.Errorf("the change has the source %q, want the browser's address", r.SourceIP)
 	}
 
-	// The cookie of a blocked user.
+	// A request with the cookie of a blocked user is recorded, too.
 	mesh.Block(got[0].Actor.Subject)
 	viewer.posts("/keys/spare", "do", "resume")
 	got = scenario.RefusalsUntil(t, mesh, bob, scenario.IsCall("console"))
@@ -128,7 +130,7 @@ func TestConsoleRecordsRefusalsAndSources(t *testing.T) {
 		t.Errorf("want one more refusal of a blocked user, got %+v", got)
 	}
 
-	// An administrator cannot name another address.
+	// An administrator cannot override the recorded source address.
 	must.Do(t, mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
 		_, err := iapmeshv1.NewConfigServiceClient(conn).SetSecret(
 			metadata.AppendToOutgoingContext(ctx, callsource.Header, "192.0.2.1"),

@@ -14,7 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-func TestARoleMatchesInAnyLetterCaseIfTheProvidersGroupsDo(t *testing.T) {
+func TestRoleMatchingIgnoresCaseOnlyIfProviderDoes(t *testing.T) {
 	t.Parallel()
 	key := ed25519.NewKeyFromSeed(make([]byte, ed25519.SeedSize))
 	node := &keyring.Node{ID: "n", State: keyring.NodeActive, Roles: []keyring.Role{keyring.RoleControl},
@@ -24,6 +24,7 @@ func TestARoleMatchesInAnyLetterCaseIfTheProvidersGroupsDo(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for provider, want := range map[string]bool{"github": true, "other": false} {
 		set, err := policy.Compile(policy.Source{AnyCase: []string{provider}})
 		if err != nil {
@@ -34,8 +35,10 @@ func TestARoleMatchesInAnyLetterCaseIfTheProvidersGroupsDo(t *testing.T) {
 			Config: &resource.Configuration{Policy: set,
 				Settings: &resource.Settings{Console: resource.Console{Owners: []string{"github/acme"}}}},
 		}
+
 		if _, err := session.Verify(view, token, time.Now()); (err == nil) != want {
-			t.Errorf("%s ignores letter case: %v", provider, err)
+			t.Errorf("with case-insensitive groups for provider %s: Verify returned error %v, want success = %v",
+				provider, err, want)
 		}
 	}
 }

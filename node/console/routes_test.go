@@ -39,12 +39,13 @@ func allPatterns() (patterns []string) {
 	return patterns
 }
 
-// A page that no link leads to is of no use, and a link to no page is worse.
-func TestTheNavigationHasEveryList(t *testing.T) {
+// Every page must be reachable by a link, and every link must lead to a page.
+func TestNavigationLinksMatchPages(t *testing.T) {
 	t.Parallel()
-	linked := map[string]bool{"/access/user": true, "/access/change": true, "/sessions/block": true} // by forms
-	linked["/access/new"], linked["/devices/block"], linked["/add-node"] = true, true, true          // by buttons
-	linked["/sessions/unblock"], linked["/audit/record"] = true, true                                // from a user and from a row
+	linked := map[string]bool{"/access/user": true, "/access/change": true, "/sessions/block": true} // reached through forms
+	linked["/access/new"], linked["/devices/block"], linked["/add-node"] = true, true, true          // reached through buttons
+	// Reached from a user's page and from an audit row.
+	linked["/sessions/unblock"], linked["/audit/record"] = true, true
 	menu, _ := web.Navigation("", "/")
 	for _, entry := range menu {
 		_, tabs := web.Navigation(entry.Text, "/")
@@ -52,6 +53,7 @@ func TestTheNavigationHasEveryList(t *testing.T) {
 			linked[page.Link] = true
 		}
 	}
+
 	for _, a := range allRoutes() {
 		path := strings.TrimSuffix(a.Path, "{$}")
 		if !linked[path] && !strings.Contains(path, "{") {
@@ -59,12 +61,13 @@ func TestTheNavigationHasEveryList(t *testing.T) {
 		}
 		delete(linked, path)
 	}
+
 	if len(linked) > 0 {
-		t.Errorf("these are no pages: %v", linked)
+		t.Errorf("the navigation links to paths that are not pages: %v", linked)
 	}
 }
 
-func TestEveryRouteRequiresASessionAndRefusesForeignForms(t *testing.T) {
+func TestEveryRouteRequiresSessionAndRejectsCrossOriginForms(t *testing.T) {
 	t.Parallel()
 	view := webtest.NewRequest("/", nil, nil).View
 	view.Config.Settings = new(resource.Settings)

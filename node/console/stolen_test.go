@@ -34,8 +34,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// steal opens the data directory of a node with its seal.
-func steal(t *testing.T, r *nodetest.Region) *identity.Identity {
+// stealIdentity reads a node's keys from its data directory, as an attacker with access to the disk would.
+func stealIdentity(t *testing.T, r *nodetest.Region) *identity.Identity {
 	t.Helper()
 	id, err := identity.Read(t.Context(), seal.Directory{Path: r.DataDir()})
 	if err != nil {
@@ -44,8 +44,8 @@ func steal(t *testing.T, r *nodetest.Region) *identity.Identity {
 	return id
 }
 
-// forge signs a session of an owner.
-func forge(t testing.TB, nodeID string, key ed25519.PrivateKey) string {
+// forgeOwnerSession signs a console session with an owner's group, using the given node ID and key.
+func forgeOwnerSession(t testing.TB, nodeID string, key ed25519.PrivateKey) string {
 	t.Helper()
 	token, err := session.Sign(nodeID, key, session.TypeSession, console.Session{ID: "FORGED", Subject: "dev/thief",
 		Groups: []string{"dev/engineering"}, Revision: "1.1", Expires: time.Now().Add(time.Hour).Unix()})
@@ -75,65 +75,69 @@ func dial(t *testing.T, stolen *identity.Identity, at *nodetest.Region, protocol
 	return conn
 }
 
-// suspends asks a node to suspend a key, with a stolen node's certificate and a session.
-func suspends(t *testing.T, stolen *identity.Identity, at *nodetest.Region, protocol, token string) error {
+// trySuspendKey calls SuspendKey at a node, with a stolen node's certificate and the given session token.
+func trySuspendKey(t *testing.T, stolen *identity.Identity, at *nodetest.Region, protocol, token string) error {
 	t.Helper()
 	_, err := iapmeshv1.NewKeyServiceClient(dial(t, stolen, at, protocol)).SuspendKey(
 		metadata.AppendToOutgoingContext(t.Context(), session.MetadataKey, token), &iapmeshv1.SuspendKeyRequest{Key: "spare"})
 	return err
 }
 
-func TestAStolenProxyDoesNotBecomeAnAdministrator(t *testing.T) {
+func TestStolenProxyCannotActAsAdministrator(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
 	mesh := nodetest.StartWithConsole(t, "eu-west")
 	west, edge := mesh.In("eu-west"), mesh.AddNode("edge", "proxy")
 	mesh.IssueKey("spare", nil)
-	proxy, control := steal(t, edge), steal(t, west)
+	proxy, control := stealIdentity(t, edge), stealIdentity(t, west)
 	owner := signIn(t, mesh, west, ana)
 
-	// What the proxy has made for an owner who opened an application there.
+	// Get the session that the proxy issues to an owner who opens an application through it.
 	owner.read(owner.browser.SignIn(t.Context(), edge.URL(nodetest.EchoHost, "/"), ana, mesh.Password(ana)))
 	made, ok := owner.browser.Cookie(edge.URL(nodetest.SignInHost, "/"), usersession.CookieName)
 	if !ok {
 		t.Fatal("the owner has no session at the sign-in host")
 	}
+
 	for name, token := range map[string]string{
 		"an owner's session that the proxy made":        made.Value,
-		"signed with its node key":                      forge(t, proxy.NodeID, proxy.NodeKey()),
-		"signed with its session key":                   forge(t, proxy.NodeID, proxy.SessionKey()),
-		"signed in the name of the control node":        forge(t, control.NodeID, proxy.NodeKey()),
-		"signed with the session key of a node's proxy": forge(t, control.NodeID, control.SessionKey()),
+		"signed with its node key":                      forgeOwnerSession(t, proxy.NodeID, proxy.NodeKey()),
+		"signed with its session key":                   forgeOwnerSession(t, proxy.NodeID, proxy.SessionKey()),
+		"signed in the name of the control node":        forgeOwnerSession(t, control.NodeID, proxy.NodeKey()),
+		"signed with the session key of a node's proxy": forgeOwnerSession(t, control.NodeID, control.SessionKey()),
 	} {
-		thief := stranger(t, mesh, west).has(token)
+		thief := signedOutUser(t, mesh, west).withSession(token)
 		if thief.isSignedIn() || thief.posts("/keys/spare", "do", "suspend").StatusCode != http.StatusForbidden {
-			t.Errorf("%s: it opens the console", name)
+			t.Errorf("%s: the console accepts the token, want it rejected", name)
 		}
-		// Not even a console that believed it would get the leader to believe it.
-		if err := suspends(t, control, west, peer.ProtoConsole, token); status.Code(err) != codes.Unauthenticated {
-			t.Errorf("%s: the leader answers %v", name, err)
+		// Even if a console accepted the token, the leader must reject it.
+		if err := trySuspendKey(t, control, west, peer.ProtoConsole, token); status.Code(err) != codes.Unauthenticated {
+			t.Errorf("%s: SuspendKey at the leader returned error %v, want Unauthenticated", name, err)
 		}
 	}
+
 	for _, protocol := range []string{peer.ProtoConsole, peer.ProtoAdmin, peer.ProtoMesh} {
-		if suspends(t, proxy, west, protocol, owner.token()) == nil {
-			t.Errorf("%s: the leader takes a call of a proxy that has an owner's session", protocol)
+		if trySuspendKey(t, proxy, west, protocol, owner.token()) == nil {
+			t.Errorf("protocol %s: the leader accepted a proxy's call with an owner's session, want an error", protocol)
 		}
 	}
 	owner.sees("/keys/spare", "spare active")
+
 	_, err := iapmeshv1.NewUsageServiceClient(dial(t, proxy, west, peer.ProtoAudit)).ListLastOpened(t.Context(),
 		&iapmeshv1.ListLastOpenedRequest{Route: "echo"})
 	if status.Code(err) != codes.PermissionDenied {
-		t.Errorf("a proxy asks who has opened a route: %v", err)
+		t.Errorf("ListLastOpened from a proxy: got error %v, want PermissionDenied", err)
 	}
 
-	// The same forgery with the key of a control node works: so it is the key that made the others fail.
-	if err := suspends(t, control, west, peer.ProtoConsole, forge(t, control.NodeID, control.NodeKey())); err != nil {
-		t.Errorf("a control node's session: %v", err)
+	// The same forgery succeeds with a control node's key, which shows that the others failed because of their
+	// keys.
+	if err := trySuspendKey(t, control, west, peer.ProtoConsole, forgeOwnerSession(t, control.NodeID, control.NodeKey())); err != nil {
+		t.Errorf("SuspendKey with a session signed by a control node's key: got error %v, want nil", err)
 	}
 }
 
-func TestAStolenProxyDoesNotChooseTheNamesOfAdministrators(t *testing.T) {
+func TestStolenProxyCannotRenameAdministrators(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -141,7 +145,8 @@ func TestAStolenProxyDoesNotChooseTheNamesOfAdministrators(t *testing.T) {
 	west, edge := mesh.In("eu-west"), mesh.AddNode("edge", "proxy")
 	a, b := signIn(t, mesh, west, ana), signIn(t, mesh, west, bob)
 	subject := recorded(t, mesh, ana, "console.sign_in").Actor.Subject
-	leader := iapmeshv1.NewMeshServiceClient(dial(t, steal(t, edge), west, peer.ProtoMesh))
+
+	leader := iapmeshv1.NewMeshServiceClient(dial(t, stealIdentity(t, edge), west, peer.ProtoMesh))
 	invent := func(email string) error {
 		_, err := leader.KeepSignIn(t.Context(), &iapmeshv1.KeepSignInRequest{SignIn: &iapmeshv1.SignIn{
 			SessionId: "INVENTED", RenewalKey: strings.Repeat("k", 43), SignedInAt: timestamppb.Now(),
@@ -149,21 +154,24 @@ func TestAStolenProxyDoesNotChooseTheNamesOfAdministrators(t *testing.T) {
 			Identity: &iapmeshv1.UserIdentity{Subject: subject, Email: email}}})
 		return err
 	}
+
 	if err := invent(strings.Repeat("a", 400<<10)); status.Code(err) != codes.InvalidArgument {
-		t.Errorf("a sign-in that would make lists too large: %v", err)
+		t.Errorf("KeepSignIn with a 400 KiB email address: got error %v, want InvalidArgument", err)
 	}
 	if err := invent(mallory); err != nil {
 		t.Fatal(err)
 	}
+
 	a.changes("/sessions/block?user=somebody", "do", "dev/somebody")
 	b.sees("/sessions", "by "+ana)
-	b.sees("/sessions/block?user="+mallory, "No account for") // and not the owner's
+	b.sees("/sessions/block?user="+mallory, "No account for") // the forged address must not lead to the owner's account
 	b.sees("/sessions/block?user="+ana, subject, "It signed in to the console", ana+" are refused, too")
 }
 
-// A stolen proxy decides where an owner's browser goes, and sees the code that comes back to the sign-in host.
-// So it can get a code for the challenge and the nonce of its own attempt at the console.
-func TestACodeThatWasSentToAProxyIsWorthNothingAtTheConsole(t *testing.T) {
+// A stolen proxy can redirect an owner's browser, and it sees the authorization code that returns to the
+// sign-in host. So it can obtain a code for the PKCE challenge and nonce of its own sign-in attempt at the
+// console. The console must reject that code.
+func TestConsoleRejectsAuthorizationCodeSentToProxy(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -171,9 +179,9 @@ func TestACodeThatWasSentToAProxyIsWorthNothingAtTheConsole(t *testing.T) {
 	west := mesh.In("eu-west")
 	for redirect, works := range map[string]bool{
 		west.URL(nodetest.SignInHost, "/.iapmesh/callback"): false,
-		west.Console("/.iapmesh/callback"):                  true, // no proxy sees this one
+		west.Console("/.iapmesh/callback"):                  true, // no proxy sees this callback
 	} {
-		thief := stranger(t, mesh, west)
+		thief := signedOutUser(t, mesh, west)
 		ask, err := url.Parse(thief.get("/").Header.Get("Location"))
 		if err != nil {
 			t.Fatal(err)
@@ -182,37 +190,40 @@ func TestACodeThatWasSentToAProxyIsWorthNothingAtTheConsole(t *testing.T) {
 		query.Set("redirect_uri", redirect)
 		ask.RawQuery = query.Encode()
 
-		// The owner's browser has no attempt with this state, so it stays at the address that has the code.
-		owner := stranger(t, mesh, west)
+		// The owner's browser has no sign-in attempt with this state, so it stays at the URL that contains the
+		// code.
+		owner := signedOutUser(t, mesh, west)
 		landed := owner.read(owner.browser.SignIn(t.Context(), ask.String(), ana, mesh.Password(ana))).Request.URL
 		if landed.Query().Get("code") == "" {
-			t.Fatalf("the owner's browser is at %s", landed)
+			t.Fatalf("the owner's browser ended at %s, want a URL with a code", landed)
 		}
+
 		thief.get("/.iapmesh/callback?" + landed.RawQuery)
 		if got := thief.isSignedIn(); got != works || owner.isSignedIn() {
-			t.Errorf("a code for %s: the thief is signed in: %t, the owner: %t", redirect, got, owner.isSignedIn())
+			t.Errorf("code sent to %s: thief signed in = %t, owner signed in = %t; want %v and false",
+				redirect, got, owner.isSignedIn(), works)
 		}
 	}
 }
 
-func TestTheSessionsOfAControlNodeEndWhenItIsRevoked(t *testing.T) {
+func TestRevokingControlNodeEndsItsSessions(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
 	mesh := nodetest.StartWithConsole(t, "eu-west", "us-east", "ap-south")
-	a := stranger(t, mesh, mesh.In("eu-west"))
+	a := signedOutUser(t, mesh, mesh.In("eu-west"))
 	mesh.WithFollower(func(lost *nodetest.Region) error {
-		if !a.has(signIn(t, mesh, lost, ana).token()).isSignedIn() {
-			t.Fatal("its session did not work before")
+		if !a.withSession(signIn(t, mesh, lost, ana).token()).isSignedIn() {
+			t.Fatal("the follower's session is rejected before the revocation, want it accepted")
 		}
 		return mesh.TryRevokeNode(lost.Config().Name)
 	})
 	if a.isSignedIn() {
-		t.Error("its session still works")
+		t.Error("the revoked control node's session still works, want it rejected")
 	}
 }
 
-// FuzzSession holds that nothing is a session but what a control node has signed as one.
+// FuzzSession checks that Verify accepts only tokens that a control node has signed as sessions.
 func FuzzSession(f *testing.F) {
 	key := ed25519.NewKeyFromSeed(make([]byte, ed25519.SeedSize))
 	view := &state.View{
@@ -220,28 +231,32 @@ func FuzzSession(f *testing.F) {
 			State: keyring.NodeActive, Roles: []keyring.Role{keyring.RoleControl}, PublicKey: key.Public().(ed25519.PublicKey)}}}),
 		Config: &resource.Configuration{Settings: &resource.Settings{Console: resource.Console{Owners: []string{"dev/engineering"}}}},
 	}
-	good := forge(f, "n", key)
+
+	good := forgeOwnerSession(f, "n", key)
 	s, err := session.Verify(view, good, time.Now())
 	if err != nil {
 		f.Fatal(err)
 	}
+
 	attempt, err := session.Sign("n", key, session.TypeAttempt, console.Session{ID: "ATTEMPT", Groups: s.Groups, Revision: s.Revision,
 		Expires: s.Expires})
 	if err != nil {
 		f.Fatal(err)
 	}
+
 	_, rest, _ := strings.Cut(good, ".")
 	for _, seed := range []string{good, attempt, "", "..", good + "A", "eyJhbGciOiJub25lIiwia2lkIjoibiJ9." + rest} {
 		f.Add(seed)
 	}
 	f.Fuzz(func(t *testing.T, token string) {
 		if s, err := session.Verify(view, token, time.Now()); err == nil && s.ID != "FORGED" {
-			t.Errorf("%q is a session: %+v", token, s)
+			t.Errorf("Verify accepted %q as the session %+v, want an error", token, s)
 		}
 	})
 }
 
-// FuzzOwnPath holds that a sign-in returns to the console, as browsers read an address.
+// FuzzOwnPath checks that the return path after a sign-in stays on the console, given how browsers parse
+// URLs.
 func FuzzOwnPath(f *testing.F) {
 	for _, seed := range []string{"/keys?all", "//evil.example", `/\evil.example`, "/\t/evil.example", "https://evil.example",
 		"/.//evil.example", "/%2f/evil.example", "*", "/.iapmesh/callback"} {
@@ -250,7 +265,7 @@ func FuzzOwnPath(f *testing.F) {
 	f.Fuzz(func(t *testing.T, text string) {
 		path := web.LocalPath(text)
 		if path[0] != '/' || len(path) > 1 && strings.ContainsAny(path[1:2], `/\`) || strings.ContainsAny(path, "\t\r\n") {
-			t.Errorf("%q leads to %q", text, path)
+			t.Errorf("LocalPath(%q) = %q, want a path that cannot lead to another host", text, path)
 		}
 	})
 }

@@ -32,13 +32,13 @@ func TestRouteTrafficMatchesResponses(t *testing.T) {
 		fmt.Sprintf(route, "limited", application.URL, "rate: 1/h")))
 	user, viewer := west.SignIn(ana), signIn(t, mesh, west, bob)
 
-	gets := func(path string, status int) {
+	awaitStatus := func(path string, status int) {
 		mesh.Eventually(path+" responds", func() bool { return user.Poll(west, nodetest.EchoHost, path) == status })
 	}
-	gets("/far/ok", http.StatusOK)
-	gets("/far/fail", http.StatusInsufficientStorage)
-	gets("/limited", http.StatusTooManyRequests)
-	gets("/limited", http.StatusTooManyRequests) // only counted in the audit log
+	awaitStatus("/far/ok", http.StatusOK)
+	awaitStatus("/far/fail", http.StatusInsufficientStorage)
+	awaitStatus("/limited", http.StatusTooManyRequests)
+	awaitStatus("/limited", http.StatusTooManyRequests) // this refusal is only counted, not recorded individually
 	user.Visit(west, nodetest.FinanceHost, "/")
 
 	// A busy machine may have repeated requests, so the patterns accept higher counts.
@@ -65,7 +65,7 @@ func TestRouteTrafficMatchesResponses(t *testing.T) {
 	const errorsLink = "/audit?from=1h&region=eu-west&route=far&answer=errors"
 	page := viewer.sees("/access/route/far?region=eu-west", "Errors in the audit log")
 	if !strings.Contains(page.html, strings.ReplaceAll(errorsLink, "&", "&amp;")) {
-		t.Errorf("no link to %s", errorsLink)
+		t.Errorf("the route page has no link to %s", errorsLink)
 	}
 	page = viewer.sees(errorsLink, "Failed 507 in", "--region eu-west --errors")
 	if strings.Contains(page.text, " 200 in") || strings.Contains(page.text, "edge-1 edge") {
@@ -81,18 +81,18 @@ func TestRouteTrafficMatchesResponses(t *testing.T) {
   host_key: ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAI` + strings.Repeat("A", 43) + `}]}`))
 	viewer.sees("/audit?route=build&region=eu-west", "Clear the region filter")
 
-	if page := stranger(t, mesh, west).get("/access/route/far"); strings.Contains(page.text, "Traffic") {
+	if page := signedOutUser(t, mesh, west).get("/access/route/far"); strings.Contains(page.text, "Traffic") {
 		t.Errorf("traffic is shown without a console role: %s", page.text)
 	}
 
 	edge.Stop()
 	page = viewer.sees("/access/route/far?region=edge", "No traffic data from edge-1", "Requests no data")
 	if !strings.Contains(page.html, `class="gap" x="0.00%" width="100.00%"`) {
-		t.Errorf("a stopped proxy leaves no gap: %s", page.html)
+		t.Errorf("the traffic chart shows no gap for the stopped proxy: %s", page.html)
 	}
 }
 
-func TestRouteWithoutTrafficSaysSo(t *testing.T) {
+func TestRoutePageShowsChartsOnlyWithTraffic(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 

@@ -19,68 +19,73 @@ import (
 
 const aDay = 24 * time.Hour
 
-func forHolidays(r *iapmeshv1.IssueKeyRequest) {
+func allowLongAbsence(r *iapmeshv1.IssueKeyRequest) {
 	r.Private, r.Grants, r.Regions, r.RouteSelector = true, nil, []string{"plant"}, "plant-*"
 	r.LeaveAfter = durationpb.New(100 * aDay)
 }
 
-// site joins a private proxy of this release, which does not confirm.
-func (w *world) site(key keyring.ProvisioningSecret, name string) *joiner {
+// joinPrivateProxy joins a private proxy of the current release, without confirming the join.
+func (w *fixture) joinPrivateProxy(key keyring.ProvisioningSecret, name string) *joiner {
 	w.t.Helper()
 	j := newJoiner(w.t, key, name, "plant")
 	j.body.Features = feature.Union(feature.All().Names(), []string{"selectors"}) // see nextRelease
-	must.Do(w.t, second(w.Provision.Join(w.t.Context(), j.attempt())))
+	must.Do(w.t, errOf2(w.Provision.Join(w.t.Context(), j.attempt())))
 	return j
 }
 
-// absentSites joins private proxies, and lets them be silent for a day.
-func (w *world) absentSites(names ...string) (sites []*joiner) {
+// absentSites joins private proxies and advances the clock by a day without their reports, so that they
+// expire.
+func (w *fixture) absentSites(names ...string) (sites []*joiner) {
 	w.t.Helper()
-	key := w.issue(forHolidays)
+	key := w.issue(allowLongAbsence)
 	for _, name := range names {
-		j := w.site(key, name)
-		must.Do(w.t, second(w.Provision.Confirm(w.t.Context(), j.id())))
+		j := w.joinPrivateProxy(key, name)
+		must.Do(w.t, errOf2(w.Provision.Confirm(w.t.Context(), j.id())))
 		sites = append(sites, j)
 	}
+
 	w.pass(aDay, sites...)
-	w.eventually("they are absent", func() bool {
+	w.eventually("the private proxies have expired", func() bool {
 		return !slices.ContainsFunc(sites, func(j *joiner) bool { return w.node(j).State != keyring.NodeExpired })
 	})
 	return sites
 }
 
-func TestALongAbsenceNeedsItsFeatureOnAllNodes(t *testing.T) {
+func TestLongAbsenceRequiresFeatureOnAllNodes(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	w.runs(w.firstNode, feature.All().Names())
 	old := w.joined(w.boot, "old", "eu-west", iapmeshv1.Role_ROLE_CONTROL)
 	w.runs(old, feature.All().Of("0.3"))
+
 	req := &iapmeshv1.IssueKeyRequest{PublicKey: public(newKey(t)), Name: "plant"}
-	forHolidays(req)
+	allowLongAbsence(req)
 	_, _, err := w.Provision.IssueKey(t.Context(), "admin/ana", req)
 	w.wantOutdated("with a control node of 0.3", err, "feature "+feature.LongAbsence, "old")
+
 	w.runs(old, feature.All().Names())
-	w.issue(forHolidays)
+	w.issue(allowLongAbsence)
 	if !slices.Contains(w.view().FeaturesInUse(), feature.LongAbsence) {
-		t.Errorf("in use: %v", w.view().FeaturesInUse())
+		t.Errorf("features in use = %v, want LongAbsence among them", w.view().FeaturesInUse())
 	}
 }
 
-func TestWhoReturnsAfter90Days(t *testing.T) {
+func TestOnlyTrustedProxiesCanReturnAfter90Days(t *testing.T) {
 	t.Parallel()
 	const returned = iapmeshv1.WarningKind_WARNING_KIND_RETURNED_NODES
 	w := start(t)
 	w.runs(w.firstNode, feature.All().Names())
 	ctx := txn.WithCaller(t.Context(), "admin/ana")
 	sites := w.absentSites("expired", "early", "deleted", "revoked", "quarantined", "leaves")
-	renew := func(j *joiner) error { return second(w.Provision.Renew(ctx, j.id(), j.body.Csr)) }
-	unconfirmed := w.site(sites[0].secret, "enrolled")
-	must.Do(t, second(w.Provision.RemoveNode(ctx, &iapmeshv1.RemoveNodeRequest{Node: "deleted"})))
+	renew := func(j *joiner) error { return errOf2(w.Provision.Renew(ctx, j.id(), j.body.Csr)) }
+
+	unconfirmed := w.joinPrivateProxy(sites[0].secret, "enrolled")
+	must.Do(t, errOf2(w.Provision.RemoveNode(ctx, &iapmeshv1.RemoveNodeRequest{Node: "deleted"})))
 	_, _, err := w.Provision.Revoke(ctx, "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "revoked"})
 	must.Do(t, err)
-	must.Do(t, second(w.Provision.QuarantineNode(ctx, &iapmeshv1.QuarantineNodeRequest{Node: "quarantined"})))
-	must.Do(t, second(w.Provision.Leave(ctx, sites[5].id())))
+	must.Do(t, errOf2(w.Provision.QuarantineNode(ctx, &iapmeshv1.QuarantineNodeRequest{Node: "quarantined"})))
+	must.Do(t, errOf2(w.Provision.Leave(ctx, sites[5].id())))
 	all := append(slices.Clone(sites), unconfirmed)
 
 	w.pass(5*aDay, all...)
@@ -108,25 +113,29 @@ func TestWhoReturnsAfter90Days(t *testing.T) {
 		w.settled()
 		if now := w.view().Keyring.Node(before.ID); before.State != tc.state || (err == nil) != tc.returns ||
 			now.Trusted() != tc.returns || now.LeftByRule() {
-			t.Errorf("%s was %s, and is %s: %v", before.Name, before.State, now.State, err)
+			t.Errorf("node %s was %s and is %s after Renew returned error %v; want it to have been %v and to return = %v",
+				before.Name, before.State, now.State, err, tc.state, tc.returns)
 		}
 	}
+
 	w.awaitWarningOfKind(returned, "expired returned after more than seven days")
-	w.eventually("the record", func() bool {
+	w.eventually("the audit log records the late return", func() bool {
 		return slices.ContainsFunc(w.auditLog.with(audit.KindAdmin, "reason", keyring.ReasonReturnedLate),
 			func(r *audit.Record) bool { return r.Detail["name"] == "expired" && r.Detail["away"] == "2160h0m0s" })
 	})
+
 	w.pass(3 * aDay)
 	w.awaitWarningOfKind(returned, "")
 }
 
-func TestAnAbsenceIsCountedDownAcrossLeaders(t *testing.T) {
+func TestAbsenceCountdownContinuesAcrossLeaders(t *testing.T) {
 	t.Parallel()
 	const silent = iapmeshv1.WarningKind_WARNING_KIND_NODE_SILENT
-	w := newWorld(t)
+	w := newFixture(t)
 	stop := w.lead(w.Controller)
 	w.runs(w.firstNode, feature.All().Names())
 	site := w.absentSites("plant-1")[0]
+
 	nextLeader := func() {
 		stop()
 		w.configure(func(*control.Config) {})
@@ -134,86 +143,93 @@ func TestAnAbsenceIsCountedDownAcrossLeaders(t *testing.T) {
 		w.awaitLeadership(w.Controller)
 		w.allNodesReport(site)
 	}
+
 	w.pass(89*aDay-time.Hour, site)
 	nextLeader()
 	w.awaitWarningOfKind(silent, "node plant-1 in plant is not reporting and will be considered gone in 10 days")
 	w.pass(10*aDay+time.Hour-time.Minute, site)
-	w.stay("a minute before", site)
+	w.wantStillTrusted("a minute before", site)
+
 	nextLeader()
 	w.awaitWarningOfKind(silent, "will be considered gone in 60 minutes")
 	w.pass(time.Hour-time.Second, site)
-	w.stay("before the new leader has listened for an hour", site)
+	w.wantStillTrusted("before the new leader has listened for an hour", site)
+
 	w.pass(time.Second, site)
-	w.eventually("it leaves", func() bool { return w.node(site).State == keyring.NodeLeft })
-	wantKind(t, "a return", second(w.Provision.Renew(t.Context(), site.id(), site.body.Csr)), fault.Denied, "left")
+	w.eventually("the absent proxy has left the mesh", func() bool { return w.node(site).State == keyring.NodeLeft })
+	wantKind(t, "a return", errOf2(w.Provision.Renew(t.Context(), site.id(), site.body.Csr)), fault.Denied, "left")
 	if w.node(site).LeftByRule() {
-		t.Error("it would join anew by itself")
+		t.Error("the proxy is marked as LeftByRule and would rejoin automatically, want it not to")
 	}
 }
 
-func TestNothingWaitsForAnAbsentNode(t *testing.T) {
+func TestRolloutAndKeyCleanupDoNotWaitForAbsentNode(t *testing.T) {
 	t.Parallel()
 	w := startNext(t)
 	site := w.absentSites("plant-1")[0]
-	_, err := w.Apply(t.Context(), "admin/ana", apply(t, zones("a"))) // it lacks this feature
+
+	_, err := w.Apply(t.Context(), "admin/ana", apply(t, zones("a"))) // the absent proxy lacks the feature that this change uses
 	must.Do(t, err)
 	at := w.view().Revision
 	w.allNodesReport(site)
 	if r := w.Rollout(at); !r.AllNodes || r.InForce != 1 {
-		t.Errorf("--wait: %v", r)
+		t.Errorf("rollout = %v, want it complete and in force on 1 node, without the absent proxy", r)
 	}
-	w.eventually("its session key stops", func() bool { return w.view().Keyring.ActiveSessionKey(site.id()) == nil })
-	w.eventually("and is deleted", func() bool {
+
+	w.eventually("the absent proxy has no active session key", func() bool { return w.view().Keyring.ActiveSessionKey(site.id()) == nil })
+	w.eventually("the absent proxy's session keys are deleted", func() bool {
 		w.pass(3*time.Hour, site)
 		return len(w.view().Keyring.SigningKeysOf(site.id())) == 0
 	})
-	w.stay("meanwhile", site)
+	w.wantStillTrusted("meanwhile", site)
 
-	must.Do(t, second(w.Provision.Renew(t.Context(), site.id(), site.body.Csr)))
-	w.eventually("it is quarantined for the feature that it lacks", func() bool {
+	must.Do(t, errOf2(w.Provision.Renew(t.Context(), site.id(), site.body.Csr)))
+	w.eventually("the returned proxy is quarantined for lacking a feature", func() bool {
 		w.clock.advance(time.Second)
 		w.allNodesReport()
 		return w.node(site).State == keyring.NodeQuarantined
 	})
 }
 
-func TestReportsDoNotProlongAnAbsence(t *testing.T) {
+func TestReportsWithoutRenewalDoNotExtendAbsence(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	w.runs(w.firstNode, feature.All().Names())
 	site := w.absentSites("plant-1")[0]
-	w.pass(99*aDay - time.Minute) // it reports, and never renews its certificate
-	w.stay("a minute before", site)
+
+	w.pass(99*aDay - time.Minute) // the proxy keeps reporting, but never renews its certificate
+	w.wantStillTrusted("a minute before", site)
 	w.pass(time.Minute)
 	w.settled()
 	if n := w.node(site); n.State != keyring.NodeLeft {
-		t.Errorf("it is %s", n.State)
+		t.Errorf("node state = %s, want left", n.State)
 	}
 }
 
-func TestNeitherAReleaseNorARestoreEndsAnAbsence(t *testing.T) {
+func TestAbsenceSurvivesReleaseAndRestore(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	w.runs(w.firstNode, feature.All().Names())
 	ctx := txn.WithCaller(t.Context(), "admin/ana")
 	sites := w.absentSites("off", "back")
 	off, back := sites[0], sites[1]
-	renew := func(j *joiner) error { return second(w.Provision.Renew(ctx, j.id(), j.body.Csr)) }
+	renew := func(j *joiner) error { return errOf2(w.Provision.Renew(ctx, j.id(), j.body.Csr)) }
 	wantStates := func(when string, ofOff, ofBack keyring.NodeState) {
 		t.Helper()
 		w.settled()
 		if a, b := w.node(off).State, w.node(back).State; a != ofOff || b != ofBack {
-			t.Fatalf("%s, they are %s and %s", when, a, b)
+			t.Fatalf("%s: node states = %s and %s, want %v and %v", when, a, b, ofOff, ofBack)
 		}
 	}
+
 	w.pass(10*aDay, sites...)
 	must.Do(t, renew(back))
 	for _, j := range sites {
-		must.Do(t, second(w.Provision.QuarantineNode(ctx, &iapmeshv1.QuarantineNodeRequest{Node: j.id()})))
-		w.eventually("the release", func() bool {
+		must.Do(t, errOf2(w.Provision.QuarantineNode(ctx, &iapmeshv1.QuarantineNodeRequest{Node: j.id()})))
+		w.eventually("the node is released from quarantine", func() bool {
 			resp, err := w.Provision.ReleaseNode(ctx, &iapmeshv1.ReleaseNodeRequest{Node: j.id()})
 			if j == off && resp.GetNode().GetState() == iapmeshv1.NodeState_NODE_STATE_ACTIVE {
-				t.Error("it is active, and a new leader would leave it so for a day")
+				t.Error("the absent node is active after its release, want expired; a new leader would leave it active for a day")
 			}
 			return err == nil
 		})

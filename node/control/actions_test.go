@@ -28,11 +28,11 @@ import (
 
 var errFull = fault.New(fault.Exhausted, "the spool of the test is full")
 
-// fullLog is an audit log that a test can fill.
+// fullLog is an audit log that a test can mark as full, so that it rejects records.
 type fullLog struct {
 	*auditLog
 	full    atomic.Bool
-	tooLong atomic.Int64 // if set, the length from which a record no longer fits
+	tooLong atomic.Int64 // if set, records of this length or more are rejected
 	gaps    atomic.Int64
 }
 
@@ -53,35 +53,36 @@ func (l *fullLog) Record(ctx context.Context, r *audit.Record) error {
 
 func (l *fullLog) Gap(string) { l.gaps.Add(1) }
 
-// withFullLog gives a world that has not started such a log.
-func (w *world) withFullLog() *fullLog {
+// withFullLog installs a fullLog. Call it before the fixture starts.
+func (w *fixture) withFullLog() *fullLog {
 	log := &fullLog{auditLog: w.auditLog}
 	w.configure(func(c *control.Config) { c.AuditLog = log })
 	return log
 }
 
-func (w *world) pendingRecords() []store.Entry {
+func (w *fixture) pendingRecords() []store.Entry {
 	w.t.Helper()
 	entries, _, err := w.engine.List(w.t.Context(), state.PrefixAuditPending)
 	must.Do(w.t, err)
 	return entries
 }
 
-func (w *world) awaitRecords() {
+func (w *fixture) awaitRecords() {
 	w.t.Helper()
-	w.eventually("that no record is pending", func() bool { return len(w.pendingRecords()) == 0 })
+	w.eventually("no audit record is pending", func() bool { return len(w.pendingRecords()) == 0 })
 }
 
-// carries reports whether a commit has an audit record with a text.
-func carries(t store.Txn, text string) bool {
+// hasPendingRecord reports whether a transaction stores a pending audit record that contains text.
+func hasPendingRecord(t store.Txn, text string) bool {
 	return slices.ContainsFunc(t.Puts, func(e store.Entry) bool {
 		return strings.HasPrefix(e.Key, state.PrefixAuditPending) && strings.Contains(string(e.Value), text)
 	})
 }
 
-func TestAChangeWithoutAnActionIsRefused(t *testing.T) {
+func TestChangeWithoutAuditActionIsRejected(t *testing.T) {
 	t.Parallel()
 	w := start(t)
+
 	for says, declare := range map[string]func(*txn.Tx){
 		"names no action": func(*txn.Tx) {},
 		"has no row":      func(t *txn.Tx) { t.Record(0, "admin/ana", nil) },
@@ -93,14 +94,16 @@ func TestAChangeWithoutAnActionIsRefused(t *testing.T) {
 		})
 		wantKind(t, says, err, fault.Internal, says)
 	}
+
 	_, err := w.engine.Get(t.Context(), "new/thing")
 	wantKind(t, "the change", err, fault.NotFound, "")
 }
 
-// A refused record takes no room. If its action were admitted, the action could be repeated without limit.
+// A rejected record uses no space in the log. If its action were still admitted, the action could be
+// repeated without limit.
 func TestGrantIsRefusedIfItsRecordFitsOnlyWithoutRevision(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	log := w.withFullLog()
 	w.lead(w.Controller)
 
@@ -111,57 +114,62 @@ func TestGrantIsRefusedIfItsRecordFitsOnlyWithoutRevision(t *testing.T) {
 	wantKind(t, "set a secret", w.setSecret("two", []byte("x")), fault.Exhausted, "nothing was done")
 }
 
-func TestAChangeAndItsRecordExistTogetherWheneverTheLeaderEnds(t *testing.T) {
+func TestChangeAndAuditRecordAreAtomicAcrossLeaderFailure(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	log := w.withFullLog()
 	stop := w.lead(w.Controller)
+
 	for name, committed := range map[string]bool{"lost": false, "kept": true} {
-		w.engine.setSpoil(func(c store.Txn) (bool, error) {
-			if !carries(c, name) {
+		w.engine.setCommitHook(func(c store.Txn) (bool, error) {
+			if !hasPendingRecord(c, name) {
 				return false, nil
 			}
-			log.full.Store(true) // this leader writes nothing more
+			log.full.Store(true) // keep this leader from writing any more records
 			return committed, store.ErrInDoubt
 		})
 		log.full.Store(false)
 		if err := w.setSecret(name, []byte("x")); !errors.Is(err, store.ErrInDoubt) {
-			t.Fatalf("%s: %v", name, err)
+			t.Fatalf("SetSecret(%s): got error %v, want ErrInDoubt", name, err)
 		}
 	}
+
 	stop()
-	w.engine.setSpoil(nil)
+	w.engine.setCommitHook(nil)
 	log.full.Store(false)
 	w.configure(func(*control.Config) {})
 	w.start().awaitRecords()
+
 	for name, want := range map[string]int{"lost": 0, "kept": 1} {
 		stored := w.view().Keyring.Secrets["proxies/user-"+name] != nil
 		if got := len(log.with(audit.KindAdmin, "name", name)); got != want || stored != (want == 1) {
-			t.Errorf("%s: %d records, want %d; stored: %t", name, got, want, stored)
+			t.Errorf("secret %s: %d audit records, want %d; stored = %t, want it stored only if it has a record",
+				name, got, want, stored)
 		}
 	}
 }
 
-func TestALeaderWritesARecordOnceAlsoIfItCannotDeleteIt(t *testing.T) {
+func TestPendingRecordIsWrittenOnceDespiteFailedDeletes(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	var failures atomic.Int64
-	w.engine.setSpoil(func(c store.Txn) (bool, error) {
+	w.engine.setCommitHook(func(c store.Txn) (bool, error) {
 		if len(c.Deletes) > 0 && failures.Add(1) <= 3 {
 			return false, store.ErrInDoubt
 		}
 		return false, nil
 	})
+
 	must.Do(t, revokeUser(w, "eve"))
 	w.awaitRecords()
 	if got := w.auditLog.with(audit.KindRevocation, "action", "revoke.user"); len(got) != 1 {
-		t.Errorf("%d records, want 1", len(got))
+		t.Errorf("audit records of the revocation = %d, want 1", len(got))
 	}
 }
 
-func TestAnApplyIsRecordedBeforeProvidersAreAsked(t *testing.T) {
+func TestApplyIsRecordedBeforeProvidersAreChecked(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	records := -1
 	w.configure(func(c *control.Config) {
 		c.CheckProvider = func(context.Context, *resource.IdentityProvider, []string) []string {
@@ -169,18 +177,20 @@ func TestAnApplyIsRecordedBeforeProvidersAreAsked(t *testing.T) {
 			return nil
 		}
 	})
-	must.Do(t, second(w.start().Apply(t.Context(), "admin/ana", apply(t, strings.Split(requestsYAML, "{kind: Temp")[0]+
+
+	must.Do(t, errOf2(w.start().Apply(t.Context(), "admin/ana", apply(t, strings.Split(requestsYAML, "{kind: Temp")[0]+
 		"{kind: Route, name: a, hosts: [a.example.com], upstreams: [{url: 'http://127.0.0.1:1'}]}"))))
 	if records != 1 {
-		t.Errorf("%d records while the provider was asked, want 1", records)
+		t.Errorf("apply records at the time of the provider check = %d, want 1", records)
 	}
 }
 
-func TestALateRecordKeepsItsTimeAndRevision(t *testing.T) {
+func TestDelayedRecordKeepsItsTimeAndRevision(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	log := w.withFullLog()
 	w.start()
+
 	log.full.Store(true)
 	warns := func(text string) bool {
 		return slices.ContainsFunc(w.Warnings(t.Context(), w.view()),
@@ -189,43 +199,46 @@ func TestALateRecordKeepsItsTimeAndRevision(t *testing.T) {
 	if !warns("spool") {
 		t.Error("status does not warn of the full spool")
 	}
+
 	when, features := w.clock.now(), w.view().FeaturesInUse()
 	at, err := w.revoke(iapmeshv1.RevokeTarget_REVOKE_TARGET_USER, "okta/eve", false)
 	must.Do(t, err)
 	if now := w.view().FeaturesInUse(); !slices.Equal(now, features) {
-		t.Errorf("a revocation has switched on %v", now)
+		t.Errorf("features in use after a revocation = %v, want them unchanged: %v", now, features)
 	}
-	w.eventually("a warning", func() bool { return warns("records are still queued") })
+	w.eventually("the status warns that records are still queued", func() bool { return warns("records are still queued") })
+
 	w.clock.advance(time.Hour)
 	log.full.Store(false)
 	w.awaitRecords()
 	got := log.with(audit.KindRevocation, "action", "revoke.user")
 	if len(got) != 1 || !got[0].Time.Equal(when) || got[0].Detail["revision"] != at.String() || got[0].Detail["of"] == "" {
-		t.Errorf("records: %+v, want one of %s at %s, marked as late", got, when, at)
+		t.Errorf("audit records = %+v, want one with time %s and revision %s, marked as late", got, when, at)
 	}
-	w.eventually("no warning", func() bool { return !warns("spool") })
+	w.eventually("the status no longer warns about the spool", func() bool { return !warns("spool") })
 }
 
-func TestTooManyPendingRecordsBecomeAGap(t *testing.T) {
+func TestTooManyPendingRecordsBecomeGap(t *testing.T) {
 	t.Parallel()
 	for by, repeated := range map[string]string{"node/px": "revoke.session", "admin/script": "apply"} {
 		t.Run(repeated, func(t *testing.T) {
 			t.Parallel()
-			w := newWorld(t)
+			w := newFixture(t)
 			log := w.withFullLog()
 			log.full.Store(true)
 			w.start()
-			// The oldest, which a flood must not push out.
+			// These two records are the oldest, and the flood must not evict them.
 			must.Do(t, revokeUser(w, "eve"))
 			csr, err := keyring.NewCSR(newKey(t))
 			must.Do(t, err)
-			must.Do(t, second(w.Provision.RecoverOwner(t.Context(), w.firstNode.id(),
+			must.Do(t, errOf2(w.Provision.RecoverOwner(t.Context(), w.firstNode.id(),
 				&iapmeshv1.RecoverOwnerRequest{Name: "rescue", Csr: csr})))
 
 			const times = 1100
 			w.floodPending(times, audit.Record{Kind: audit.KindRevocation, Time: w.clock.now(),
 				Actor: audit.Actor{Subject: by}, Detail: map[string]string{"action": repeated}})
-			w.eventually("a bounded state", func() bool { return len(w.pendingRecords()) <= 1000 })
+			w.eventually("at most 1000 records are pending", func() bool { return len(w.pendingRecords()) <= 1000 })
+
 			log.full.Store(false)
 			w.awaitRecords()
 			counted := 0
@@ -234,43 +247,48 @@ func TestTooManyPendingRecordsBecomeAGap(t *testing.T) {
 			}
 			written := len(log.with(audit.KindRevocation, "action", repeated))
 			if counted == 0 || counted+written < times {
-				t.Errorf("%d are written and %d counted, want %d in all", written, counted, times)
+				t.Errorf("%d records were written and %d counted in gaps, want a gap and at least %d in total",
+					written, counted, times)
 			}
+
 			if len(log.with(audit.KindRevocation, "action", "revoke.user")) != 1 ||
 				len(log.with(audit.KindAdmin, "action", "admin.recover")) != 1 {
-				t.Error("the flood has pushed out what happened once")
+				t.Error("the flood evicted the revoke.user or admin.recover record, want both written once")
 			}
 		})
 	}
 }
 
-// floodPending puts a record into the state so many times, after all others that wait.
-func (w *world) floodPending(times int, r audit.Record) {
+// floodPending stores the given number of copies of a pending record, ordered after all other pending
+// records.
+func (w *fixture) floodPending(times int, r audit.Record) {
 	value, err := proto.Marshal(wrapperspb.Bytes(r.AppendJSON(nil)))
 	must.Do(w.t, err)
 	var flood []store.Entry
 	for i := range times {
 		flood = append(flood, store.Entry{Key: fmt.Sprintf("%sf%04d", state.PrefixAuditPending, i), Value: value})
 	}
+
 	for batch := range slices.Chunk(flood, store.MaxOps) {
 		w.commit(store.Txn{Puts: batch})
 	}
 }
 
-func TestWhatCannotBeKeptIsAGap(t *testing.T) {
+func TestDamagedOrRejectedRecordBecomesGap(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	log := w.withFullLog()
 	w.start().write(store.Entry{Key: state.PrefixAuditPending + "damaged", Value: []byte("\xff")})
 	w.awaitRecords()
+
 	log.full.Store(true)
 	w.Note(t.Context(), action.Transfer, "admin/ana", nil)
 	if gaps := len(log.with(audit.KindGap, "action", "")); gaps != 1 || log.gaps.Load() != 1 {
-		t.Errorf("%d gaps for a damaged record and %d for a note, want one each", gaps, log.gaps.Load())
+		t.Errorf("got %d gaps for the damaged record and %d for the rejected note, want one each", gaps, log.gaps.Load())
 	}
 }
 
-func TestARecordFitsBesideTheLargestChange(t *testing.T) {
+func TestAuditRecordFitsWithLargestChange(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	_, err := w.Act(t.Context(), "change", func(t *txn.Tx) error {
@@ -279,51 +297,57 @@ func TestARecordFitsBesideTheLargestChange(t *testing.T) {
 		return nil
 	})
 	must.Do(t, err)
+
 	if got := w.auditLog.with(audit.KindAdmin, "action", "apply"); len(got) != 1 || len(got[0].Detail["changes"]) != 60<<10 {
-		t.Errorf("%d records, want one that is whole", len(got))
+		t.Errorf("got %d apply records, want one with its details untruncated", len(got))
 	}
 }
 
-func TestOnlyADeletionThatLetsNobodyInWorksWithoutRoom(t *testing.T) {
+func TestFullAuditLogAllowsOnlyDeletionsThatGrantNoAccess(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	log := w.withFullLog()
+
 	route := func(name, more string) string {
 		return fmt.Sprintf("---\n{kind: Route, name: %s, upstreams: [{url: 'http://127.0.0.1:1'}], %s}\n", name, more)
 	}
-	must.Do(t, second(w.start().Apply(t.Context(), "admin/ana", apply(t, strings.Split(requestsYAML, "---\n{kind: Temp")[0]+
+	must.Do(t, errOf2(w.start().Apply(t.Context(), "admin/ana", apply(t, strings.Split(requestsYAML, "---\n{kind: Temp")[0]+
 		route("alone", "hosts: [alone.example.com]")+route("site", "hosts: [site.example.com]")+
 		route("admin", "hosts: [site.example.com], path: /admin")+
 		route("all", "hosts: ['*.apps.example.com']")+route("one", "hosts: [one.apps.example.com]")+
 		"---\n{kind: Policy, name: no, cedar: '@id(\"no\") forbid (principal, action, resource);'}\n"))))
+
 	log.full.Store(true)
 	for _, tc := range []struct {
 		ref   resource.Ref
 		works bool
 	}{
-		{resource.Ref{Kind: "Route", Name: "admin"}, false}, // site would get its requests
+		{resource.Ref{Kind: "Route", Name: "admin"}, false}, // the route "site" would take over its requests
 		{resource.Ref{Kind: "Route", Name: "one"}, false},
 		{resource.Ref{Kind: "Policy", Name: "no"}, false},
 		{resource.Ref{Kind: "Route", Name: "all"}, true},
 		{resource.Ref{Kind: "Route", Name: "alone"}, true},
 	} {
 		if _, err := w.Delete(t.Context(), "admin/ana", tc.ref); (err == nil) != tc.works || err != nil && !errors.Is(err, errFull) {
-			t.Errorf("delete %s: %v, want that it works: %t", tc.ref, err, tc.works)
+			t.Errorf("Delete(%s) with a full audit log: got error %v, want success = %t (otherwise errFull)",
+				tc.ref, err, tc.works)
 		}
 	}
 }
 
-func TestStricterRulesOfARouteNeedNoRoom(t *testing.T) {
+func TestFullAuditLogAllowsStricterRouteRules(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	log := w.withFullLog()
 	w.start()
+
 	const (
 		route = "kind: Route\nname: r\nhosts: [r.example.com]\nanswer: {status: 200}\n"
 		a, b  = "{anyone: true, paths: [/a/]}", "{anyone: true, paths: [/b/]}"
 		x, y  = "{paths: [/a/x/]}", "{paths: [/a/y/]}"
 	)
-	must.Do(t, second(w.Apply(t.Context(), "admin/ana", apply(t, route+"allow: ["+a+", "+b+"]\ndeny: ["+x+"]"))))
+	must.Do(t, errOf2(w.Apply(t.Context(), "admin/ana", apply(t, route+"allow: ["+a+", "+b+"]\ndeny: ["+x+"]"))))
+
 	log.full.Store(true)
 	for _, tc := range []struct {
 		name, rules string
@@ -338,37 +362,41 @@ func TestStricterRulesOfARouteNeedNoRoom(t *testing.T) {
 	} {
 		_, err := w.Apply(t.Context(), "admin/ana", apply(t, route+tc.rules))
 		if (err == nil) != tc.works || err != nil && !errors.Is(err, errFull) {
-			t.Errorf("%s: %v, want that it works: %t", tc.name, err, tc.works)
+			t.Errorf("%s: Apply with a full audit log returned error %v, want success = %t (otherwise errFull)",
+				tc.name, err, tc.works)
 		}
 	}
 }
 
-func TestACertificateIsStoredWithItsRecordAlsoWithoutRoom(t *testing.T) {
+func TestCertificateIsStoredAndRecordedDespiteFullAuditLog(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	log := w.withFullLog()
 	log.full.Store(true)
 	w.start()
+
 	for _, ending := range []string{".key", ".crt"} {
 		must.Do(t, w.Secrets.PutACME(t.Context(), "proxies",
 			"acme:certificates:ca:wildcard_.example.com:wildcard_.example.com"+ending, []byte("x"), false))
 	}
+
 	log.full.Store(false)
 	w.awaitRecords()
 	if got := log.with(audit.KindRotation, "action", "certificate.obtain"); len(got) != 1 || got[0].Detail["host"] != "*.example.com" {
-		t.Errorf("records: %+v, want one for *.example.com", got)
+		t.Errorf("certificate.obtain records = %+v, want one for *.example.com", got)
 	}
 }
 
-func TestAnActionOfSeveralCommitsHasOneRecordOfWhatWasDone(t *testing.T) {
+func TestMultiCommitActionHasOneRecordOfCompletedWork(t *testing.T) {
 	t.Parallel()
 	w := start(t)
-	w.engine.setSpoil(func(c store.Txn) (bool, error) {
-		if carries(c, "a b c") {
+	w.engine.setCommitHook(func(c store.Txn) (bool, error) {
+		if hasPendingRecord(c, "a b c") {
 			return false, store.ErrInDoubt
 		}
 		return false, nil
 	})
+
 	series := w.Series()
 	for _, nodes := range []string{"a", "a b", "a b c"} {
 		_, err := series.Act(t.Context(), "revoke", func(t *txn.Tx) error {
@@ -377,13 +405,14 @@ func TestAnActionOfSeveralCommitsHasOneRecordOfWhatWasDone(t *testing.T) {
 			return nil
 		})
 		if (err != nil) != (nodes == "a b c") {
-			t.Fatalf("%s: %v", nodes, err)
+			t.Fatalf("commit for nodes %q: got error %v, want only the last commit to fail", nodes, err)
 		}
 		must.Do(t, w.WritePending(t.Context(), w.view()))
 	}
+
 	series.End(t.Context())
 	w.awaitRecords()
 	if got := w.auditLog.with(audit.KindRevocation, "action", "key.revoke"); len(got) != 1 || got[0].Detail["nodes"] != "a b" {
-		t.Errorf("records: %+v, want one of a and b", got)
+		t.Errorf("key.revoke records = %+v, want one that lists the nodes a and b", got)
 	}
 }

@@ -16,19 +16,19 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// reportFrom lets a node say where it is.
-func (w *world) reportFrom(j *joiner, a keyring.Addresses) {
+// reportFrom delivers a report in which the node advertises the given addresses.
+func (w *fixture) reportFrom(j *joiner, a keyring.Addresses) {
 	w.Reports.Set(j.id(), &iapmeshv1.NodeReport{Revision: state.RevisionProto(w.view().Revision),
 		Addresses: state.AddressesProto(a)})
 }
 
-func (e *electorate) get(id string) rollout.Voter {
+func (e *fakeVoters) get(id string) rollout.Voter {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	return e.members[id]
 }
 
-func (e *electorate) silence(id string, d time.Duration) {
+func (e *fakeVoters) silence(id string, d time.Duration) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	v := e.members[id]
@@ -36,39 +36,42 @@ func (e *electorate) silence(id string, d time.Duration) {
 	e.members[id] = v
 }
 
-func TestRecordsFollowTheAddressesThatNodesReport(t *testing.T) {
+func TestNodeRecordsFollowReportedAddresses(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
-	e := &electorate{members: map[string]rollout.Voter{}}
+	w := newFixture(t)
+	e := &fakeVoters{members: map[string]rollout.Voter{}}
 	must.Do(t, e.set(w.firstNode.id(), "127.0.0.1:1", true))
 	w.configure(func(c *control.Config) { c.Voters, c.PromoteAfter = e, 100*time.Hour })
 	w.start()
-	votes, follows := w.joined(w.boot, "votes", "us-east", iapmeshv1.Role_ROLE_CONTROL), w.joined(w.boot,
+
+	voterNode, nonVoterNode := w.joined(w.boot, "votes", "us-east", iapmeshv1.Role_ROLE_CONTROL), w.joined(w.boot,
 		"follows", "ap-south", iapmeshv1.Role_ROLE_CONTROL)
 	proxy, other := w.joined(w.boot, "proxy", "eu-west"), w.joined(w.boot, "other", "eu-west")
-	for _, j := range []*joiner{votes, follows} {
-		w.eventually("a follower", func() bool { member, _ := e.votes(j); return member })
+	for _, j := range []*joiner{voterNode, nonVoterNode} {
+		w.eventually("the control node is a Raft member", func() bool { member, _ := e.votes(j); return member })
 	}
-	must.Do(t, e.set(votes.id(), "127.0.0.1:9", true))
+	must.Do(t, e.set(voterNode.id(), "127.0.0.1:9", true))
 	before := w.node(other).Addresses
 
-	for i, j := range []*joiner{votes, follows, proxy} {
+	for i, j := range []*joiner{voterNode, nonVoterNode, proxy} {
 		to := keyring.Addresses{Mesh: fmt.Sprintf("10.0.0.%d:7443", i), Gossip: fmt.Sprintf("10.0.0.%d:7444", i),
 			Proxy: "login.example.com:443"}
 		w.reportFrom(j, to)
-		w.eventually("its record to follow", func() bool { return w.node(j).Addresses == to })
+		w.eventually("the node's record has the reported addresses", func() bool { return w.node(j).Addresses == to })
 	}
-	w.eventually("the engine to follow", func() bool {
-		a, b := e.get(votes.id()), e.get(follows.id())
+
+	w.eventually("the Raft configuration has the new addresses", func() bool {
+		a, b := e.get(voterNode.id()), e.get(nonVoterNode.id())
 		return a.Address == "10.0.0.0:7443" && a.Voter && b.Address == "10.0.0.1:7443" && !b.Voter
 	})
 	if got := w.node(other).Addresses; got != before {
-		t.Errorf("a node that has not moved is at %v", got)
+		t.Errorf("addresses of a node that did not move = %v, want %v", got, before)
 	}
-	w.eventually("the audit log to say who moved",
+	w.eventually("the audit log records all three moves",
 		func() bool { return len(w.auditLog.with("admin", "action", "node.move")) == 3 })
 
-	// One that moves all the time, or says so, costs few commits; in the end its record is right.
+	// A node that keeps reporting new addresses causes only a few commits, and its record is correct in the
+	// end.
 	written, last := 0, keyring.Addresses{}
 	for i := range 50 {
 		last = keyring.Addresses{Mesh: fmt.Sprintf("10.1.0.%d:7443", i)}
@@ -80,59 +83,66 @@ func TestRecordsFollowTheAddressesThatNodesReport(t *testing.T) {
 		}
 	}
 	if written == 0 || written > 10 {
-		t.Errorf("%d of 50 changes were written", written)
+		t.Errorf("%d of 50 address changes were written, want 1 to 10", written)
 	}
+
 	w.clock.advance(time.Minute)
 	w.reportFrom(proxy, last)
-	w.eventually("its record to follow", func() bool { return w.node(proxy).Addresses == last })
+	w.eventually("the node's record has the last reported addresses", func() bool { return w.node(proxy).Addresses == last })
 }
 
-func TestWhatANodeMayNotReportAsItsAddress(t *testing.T) {
+func TestInvalidReportedAddressesAreIgnored(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	j := w.joined(w.boot, "n", "eu-west")
 	was := w.node(j).Addresses
+
 	for name, a := range map[string]keyring.Addresses{
 		"none":    {Gossip: "10.0.0.1:7444"},
 		"long":    {Mesh: strings.Repeat("a", 300) + ":1"},
 		"unclean": {Mesh: "10.0.0.1:7443\nnode: n-other"},
 	} {
 		if _, err := keyring.MoveNode(*w.node(j), a); !fault.Is(err, fault.Invalid) {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: MoveNode returned error %v, want Invalid", name, err)
 		}
 		w.reportFrom(j, a)
 		w.settled()
 		if got := w.node(j).Addresses; got != was {
-			t.Errorf("%s: its record has %v", name, got)
+			t.Errorf("%s: the node's addresses = %v, want them unchanged: %v", name, got, was)
 		}
 	}
 }
 
-// A voter may report to the leader and yet be out of the leader's reach: it is no vote.
-func TestAVoterOutOfReachIsNoVote(t *testing.T) {
+// A voter may report to the leader although the leader cannot reach it. Such a voter does not count toward
+// quorum.
+func TestUnreachableVoterDoesNotCountTowardQuorum(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
-	e := &electorate{members: map[string]rollout.Voter{}}
+	w := newFixture(t)
+	e := &fakeVoters{members: map[string]rollout.Voter{}}
 	must.Do(t, e.set(w.firstNode.id(), "127.0.0.1:1", true))
 	w.configure(func(c *control.Config) { c.Voters, c.PromoteAfter = e, 100*time.Hour })
 	w.start()
+
 	a, b := w.joined(w.boot, "near", "us-east", iapmeshv1.Role_ROLE_CONTROL), w.joined(w.boot, "out", "ap-south",
 		iapmeshv1.Role_ROLE_CONTROL)
 	for _, j := range []*joiner{a, b} {
-		w.eventually("a follower", func() bool { member, _ := e.votes(j); return member })
+		w.eventually("the control node is a Raft member", func() bool { member, _ := e.votes(j); return member })
 		must.Do(t, e.set(j.id(), "127.0.0.1:9", true))
 	}
+
 	e.silence(b.id(), time.Hour)
 	w.clock.advance(keyring.LiveWithin + time.Second)
 	w.allNodesReport()
+
 	status, err := w.Status(t.Context())
 	must.Do(t, err)
 	for _, n := range status.Nodes {
 		if n.Unreached != (n.Node.Id == b.id()) {
-			t.Errorf("%s: unreached %v", n.Node.Name, n.Unreached)
+			t.Errorf("node %s: Unreached = %v, want true only for the node named out", n.Node.Name, n.Unreached)
 		}
 	}
-	wantKind(t, "take the other vote", second(w.Provision.QuarantineNode(txn.WithCaller(t.Context(), "admin/ana"),
+
+	wantKind(t, "take the other vote", errOf2(w.Provision.QuarantineNode(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.QuarantineNodeRequest{Node: "near", Reason: "odd"})),
 		fault.Denied, "leave 1 live, but quorum requires 2")
 	_, err = w.TransferLeadership(txn.WithCaller(t.Context(), "admin/ana"), &iapmeshv1.TransferLeadershipRequest{To: "out"})

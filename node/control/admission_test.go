@@ -25,50 +25,54 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestJoinMakesANode(t *testing.T) {
+func TestJoinEnrollsNode(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	j := newJoiner(t, w.boot, "web-1", "us-east")
+
 	answer, err := w.Provision.Join(t.Context(), j.attempt())
 	must.Do(t, err)
 	cert, err := x509.ParseCertificate(answer.Certificate)
 	must.Do(t, err)
 	id, err := keyring.ParseID(cert)
 	must.Do(t, err)
+
 	n := w.node(j)
 	switch {
 	case n == nil || n.State != keyring.NodeEnrolled || n.ProvisioningKey != w.boot.ID() || n.Name != "web-1":
-		t.Errorf("node: %+v", n)
+		t.Errorf("node record = %+v, want web-1 enrolled with the bootstrap key", n)
 	case answer.NodeId != j.id() || id.Node != j.id() || id.Kind != keyring.KindNode || id.Region != "us-east":
-		t.Errorf("answer for %s, certificate for %+v", answer.NodeId, id)
+		t.Errorf("response is for node %s with certificate ID %+v, want the joining node in us-east", answer.NodeId, id)
 	case len(answer.Bundle) != 1 || len(answer.ControlNodes) != 1 || answer.MeshId != "m-1" ||
 		after(state.RevisionOf(answer.Revision), w.view().Revision):
-		t.Errorf("answer: %+v", answer)
+		t.Errorf("response = %+v, want one root, one control node, mesh m-1 and an applied revision", answer)
 	case !w.opens(j, keyring.GroupProxies) || !w.opens(j, keyring.AssertionGroup("us-east", "")) ||
 		!w.opens(j, keyring.GroupGossip) || w.opens(j, keyring.GroupControl):
-		t.Error("it opens other audiences than a proxy's")
+		t.Error("the node is in the wrong recipient groups, want proxies, gossip and its region's assertion group, but not control")
 	case w.view().Keyring.ActiveSessionKey(j.id()) == nil ||
 		w.view().Keyring.ActiveAssertionKey("us-east", "") == nil:
-		t.Error("no first session key, or no assertion key for its region")
+		t.Error("the node has no active session key or its region no assertion key, want both")
 	case w.key(w.boot.ID()).Uses != 1:
-		t.Errorf("%d uses", w.key(w.boot.ID()).Uses)
+		t.Errorf("uses of the bootstrap key = %d, want 1", w.key(w.boot.ID()).Uses)
 	}
+
 	if rs := w.auditLog.with(audit.KindJoin, "node", j.id()); len(rs) != 1 ||
 		rs[0].Detail["decision"] != "admitted" || rs[0].Detail["source"] != "192.0.2.7" {
-		t.Errorf("records: %+v", rs)
+		t.Errorf("join records = %+v, want one that admits the node from 192.0.2.7", rs)
 	}
 }
 
-// Until the provisioning key's signature has verified, every refusal reads the same; none writes anything.
-func TestWhoCannotSignLearnsNothing(t *testing.T) {
+// Until the provisioning key's signature is verified, every refusal has the same text and writes nothing.
+func TestUnauthenticatedJoinsGetIdenticalErrors(t *testing.T) {
 	t.Parallel()
 	w := start(t)
-	strange, err := keyring.GenerateKey(w.pin, nil)
+	unknownKey, err := keyring.GenerateKey(w.pin, nil)
 	must.Do(t, err)
+
 	before := w.view().Revision
 	answers := map[string]bool{}
 	for name, a := range map[string]func() provision.JoinAttempt{
-		"an unknown key": func() provision.JoinAttempt { return newJoiner(t, strange, "x", "eu-west").attempt() },
+		"an unknown key": func() provision.JoinAttempt { return newJoiner(t, unknownKey, "x", "eu-west").attempt() },
 		"another connection": func() provision.JoinAttempt {
 			a := newJoiner(t, w.boot,
 				"x", "eu-west").attempt()
@@ -108,7 +112,7 @@ func TestWhoCannotSignLearnsNothing(t *testing.T) {
 			return a
 		},
 		"a key that it names": func() provision.JoinAttempt {
-			j := newJoiner(t, strange, "x", "eu-west")
+			j := newJoiner(t, unknownKey, "x", "eu-west")
 			j.body.KeyId = w.boot.ID()
 			return j.attempt()
 		},
@@ -117,16 +121,18 @@ func TestWhoCannotSignLearnsNothing(t *testing.T) {
 		wantKind(t, name, err, fault.Unauthenticated, "unauthenticated")
 		answers[fmt.Sprint(err)] = true
 	}
+
 	if len(answers) != 1 {
-		t.Errorf("%d different answers: %v", len(answers), answers)
+		t.Errorf("got %d different errors, want 1: %v", len(answers), answers)
 	}
 	if at := w.view().Revision; at != before ||
 		len(w.auditLog.with(audit.KindJoin, "decision", "refused")) != 0 {
-		t.Errorf("revision %v, was %v: something was written, or the audit log can be flooded", at, before)
+		t.Errorf("revision = %v (was %v) or refusals were recorded; want unauthenticated joins to write nothing, so that they cannot flood the audit log",
+			at, before)
 	}
 }
 
-func TestWhoSignsIsToldTheRule(t *testing.T) {
+func TestAuthenticatedJoinRefusalsNameTheReason(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	other := w.joined(w.boot, "other", "eu-west")
@@ -141,8 +147,8 @@ func TestWhoSignsIsToldTheRule(t *testing.T) {
 	own := func(j *joiner, to func(*joiner)) func() provision.JoinAttempt {
 		return func() provision.JoinAttempt { to(j); return j.attempt() }
 	}
-	nobody := func(*joiner) {}
-	spoil := func(to func(*provision.JoinAttempt)) func() provision.JoinAttempt {
+	unchanged := func(*joiner) {}
+	tampered := func(to func(*provision.JoinAttempt)) func() provision.JoinAttempt {
 		return func() provision.JoinAttempt {
 			a := newJoiner(t, plain, "fresh",
 				"eu-west").attempt()
@@ -150,6 +156,7 @@ func TestWhoSignsIsToldTheRule(t *testing.T) {
 			return a
 		}
 	}
+
 	regional := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.Regions = []string{"us-east"} })
 	nearby := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.SourceCidrs = []string{"10.0.0.0/8"} })
 	later := w.issue(
@@ -181,16 +188,16 @@ func TestWhoSignsIsToldTheRule(t *testing.T) {
 			"roles"},
 		"a role to come": {change(plain, func(j *joiner) { j.body.Roles = []iapmeshv1.Role{99} }),
 			fault.Invalid, "roles"},
-		"another region":  {change(regional, nobody), fault.Denied, "regions: eu-west"},
-		"another address": {change(nearby, nobody), fault.Denied, "source_cidrs: 192.0.2.7"},
+		"another region":  {change(regional, unchanged), fault.Denied, "regions: eu-west"},
+		"another address": {change(nearby, unchanged), fault.Denied, "source_cidrs: 192.0.2.7"},
 		"an address in IPv6 clothes": {change(nearby,
 			func(j *joiner) { j.source = netip.MustParseAddr("::ffff:192.0.2.7") }), fault.Denied,
 			"source_cidrs: 192.0.2.7"},
-		"too early":        {change(later, nobody), fault.Denied, "not_before"},
-		"too many at once": {change(single, nobody), fault.Exhausted, "max_active: 1 nodes of 1 are active"},
-		"a revoked key":    {change(revoked, nobody), fault.Denied, "revoked at"},
-		"a rotated key":    {change(rotated, nobody), fault.Denied, "use its successor"},
-		"a suspended key":  {change(suspended, nobody), fault.Denied, "suspended"},
+		"too early":        {change(later, unchanged), fault.Denied, "not_before"},
+		"too many at once": {change(single, unchanged), fault.Exhausted, "max_active: 1 nodes of 1 are active"},
+		"a revoked key":    {change(revoked, unchanged), fault.Denied, "revoked at"},
+		"a rotated key":    {change(rotated, unchanged), fault.Denied, "use its successor"},
+		"a suspended key":  {change(suspended, unchanged), fault.Denied, "suspended"},
 		"a name that is taken": {change(plain, func(j *joiner) { j.body.Name = "other" }), fault.Conflict,
 			`name "other" belongs to node ` + other.id()},
 		"a name that a key could take over": {change(plain, func(j *joiner) { j.body.Name = "other" }), fault.Conflict,
@@ -210,22 +217,22 @@ func TestWhoSignsIsToldTheRule(t *testing.T) {
 		"somebody else's session key": {change(plain,
 			func(j *joiner) { j.body.SessionPublicKey = other.body.SessionPublicKey }), fault.Unauthenticated,
 			"session key"},
-		"signatures swapped": {spoil(func(a *provision.JoinAttempt) {
+		"signatures swapped": {tampered(func(a *provision.JoinAttempt) {
 			a.Request.NodeSignature, a.Request.SessionSignature = a.Request.SessionSignature, a.Request.NodeSignature
 		}), fault.Unauthenticated, "node key"},
-		"no session signature": {spoil(
+		"no session signature": {tampered(
 			func(a *provision.JoinAttempt) { a.Request.SessionSignature = nil }), fault.Unauthenticated, "session key"},
 		"one key for two": {change(plain,
 			func(j *joiner) { j.session = j.node; j.body.SessionPublicKey = public(j.node) }), fault.Invalid,
 			"must be different"},
-		"the provisioning key's own": {change(plain, func(j *joiner) { j.use(plain.PrivateKey()) }),
+		"the provisioning key's own": {change(plain, func(j *joiner) { j.useNodeKey(plain.PrivateKey()) }),
 			fault.Conflict, "it is a provisioning key"},
-		"a node's key, another join id": {change(plain, func(j *joiner) { j.use(other.node) }), fault.Conflict,
+		"a node's key, another join id": {change(plain, func(j *joiner) { j.useNodeKey(other.node) }), fault.Conflict,
 			"join again"},
 		"a node's key as session key": {change(plain,
 			func(j *joiner) { j.session = other.node; j.body.SessionPublicKey = public(other.node) }), fault.Conflict,
 			"session key: it is a node's"},
-		"a session key as node key": {change(plain, func(j *joiner) { j.use(other.session) }), fault.Conflict,
+		"a session key as node key": {change(plain, func(j *joiner) { j.useNodeKey(other.session) }), fault.Conflict,
 			"node key: it is a session key"},
 		"a session key for a second time": {change(plain,
 			func(j *joiner) { j.session = other.session; j.body.SessionPublicKey = public(other.session) }),
@@ -241,16 +248,17 @@ func TestWhoSignsIsToldTheRule(t *testing.T) {
 		_, err := w.Provision.Join(t.Context(), tc.attempt())
 		wantKind(t, name, err, tc.kind, tc.says)
 		if at := w.view().Revision; at != before || w.key(plain.ID()).Uses != uses {
-			t.Errorf("%s: something was written at %v", name, at)
+			t.Errorf("%s: the rejected join wrote to the state or used the key (revision %v), want no change", name, at)
 		}
 	}
+
 	if rs := w.auditLog.with(audit.KindJoin, "decision", "refused"); len(rs) != 31 {
-		t.Errorf("%d refusals recorded, want each", len(rs))
+		t.Errorf("recorded refusals = %d, want 31, one for each case", len(rs))
 	}
 }
 
-// use makes the joiner's certificate key that one.
-func (j *joiner) use(key []byte) {
+// useNodeKey replaces the joiner's node key and its CSR.
+func (j *joiner) useNodeKey(key []byte) {
 	j.t.Helper()
 	j.node = key
 	var err error
@@ -258,16 +266,16 @@ func (j *joiner) use(key []byte) {
 	must.Do(j.t, err)
 }
 
-// suspend writes what an operator's word would.
-func (w *world) suspend(id string) {
+// suspend suspends a key by writing its record directly, with the same result as an operator's command.
+func (w *fixture) suspend(id string) {
 	w.t.Helper()
 	k, err := keyring.SuspendKey(*w.key(id), "while we look")
 	must.Do(w.t, err)
 	w.write(state.PutKey(&k))
 }
 
-// write puts a record where it lies, past the controller.
-func (w *world) write(entries ...store.Entry) {
+// write commits entries directly to the store, bypassing the controller, and waits until the view has them.
+func (w *fixture) write(entries ...store.Entry) {
 	w.t.Helper()
 	at, err := w.engine.Commit(w.t.Context(), store.Txn{Puts: entries})
 	must.Do(w.t, err)
@@ -275,81 +283,92 @@ func (w *world) write(entries ...store.Entry) {
 	must.Do(w.t, err)
 }
 
-func TestAnAdministratorsKeyJoinsNothing(t *testing.T) {
+func TestAdministratorKeyCannotBeNodeKey(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	key := newKey(t)
 	admin, err := keyring.NewAdmin("bob", keyring.Owner, public(key), w.clock.now())
 	must.Do(t, err)
 	w.write(state.PutAdmin(&admin))
+
 	j := newJoiner(t, w.boot, "x", "eu-west")
-	j.use(key)
+	j.useNodeKey(key)
 	_, err = w.Provision.Join(t.Context(), j.attempt())
 	wantKind(t, "an administrator's key", err, fault.Conflict, "it is an administrator's")
 }
 
-func TestALostAnswerIsAskedForAgain(t *testing.T) {
+func TestRepeatedJoinIsIdempotent(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	secret := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.MaxUses = proto.Uint32(1) })
 	j := newJoiner(t, secret, "web-1", "eu-west")
+
 	first, err := w.Provision.Join(t.Context(), j.attempt())
 	must.Do(t, err)
 	again, err := w.Provision.Join(t.Context(), j.attempt())
 	must.Do(t, err)
 	if again.NodeId != first.NodeId || w.key(secret.ID()).Uses != 1 ||
 		w.key(secret.ID()).State != keyring.KeyExhausted {
-		t.Errorf("second answer for %s, key %+v", again.NodeId, w.key(secret.ID()))
+		t.Errorf("the repeated join returned node %s and left the key as %+v, want the same node and one use",
+			again.NodeId, w.key(secret.ID()))
 	}
+
 	_, err = w.Provision.Join(t.Context(), newJoiner(t, secret, "web-2", "eu-west").attempt())
 	wantKind(t, "another one", err, fault.Exhausted, "1 of 1, the last one by "+j.id()+" (web-1) at")
+
 	w.clock.advance(48 * time.Hour)
-	w.eventually("its departure, unconfirmed", func() bool { return w.node(j).State == keyring.NodeLeft })
+	w.eventually("the unconfirmed node has left the mesh", func() bool { return w.node(j).State == keyring.NodeLeft })
 	_, err = w.Provision.Join(t.Context(), j.attempt())
 	wantKind(t, "two days later", err, fault.Denied, "join again")
 
-	// An expired key still answers a node that has confirmed; a revoked one answers nobody.
+	// A confirmed node can repeat its join after the key has expired, but not after the key is revoked.
 	secret = w.issue(nil)
 	k := w.joined(secret, "web-3", "eu-west")
 	w.clock.advance(25 * time.Hour)
 	w.eventually("expiry", func() bool { return w.key(secret.ID()).State == keyring.KeyExpired })
 	if _, err := w.Provision.Join(t.Context(), k.attempt()); err != nil {
-		t.Errorf("expired key, same join: %v", err)
+		t.Errorf("repeating a join with an expired key: got error %v, want nil", err)
 	}
+
 	_, _, _, err = w.Provision.RevokeKey(t.Context(), "admin/ana", &iapmeshv1.RevokeKeyRequest{Key: secret.ID()})
 	must.Do(t, err)
 	_, err = w.Provision.Join(t.Context(), k.attempt())
 	wantKind(t, "revoked key, same join", err, fault.Denied, "revoked")
 }
 
-// The commit came through, its answer did not: the same join gets the same node.
-func TestACommitInDoubtBurnsNothing(t *testing.T) {
+// The commit succeeds but its result is lost. Repeating the join must return the same node without using
+// the key again.
+func TestJoinRetryAfterUncertainCommitUsesKeyOnce(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	secret := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.MaxUses = proto.Uint32(1) })
 	j := newJoiner(t, secret, "web-1", "eu-west")
-	w.engine.setSpoil(func(txn store.Txn) (bool, error) {
+	w.engine.setCommitHook(func(txn store.Txn) (bool, error) {
 		if slices.ContainsFunc(txn.Puts, func(e store.Entry) bool { return e.Key == state.NodePath(j.id()) }) {
 			return true, fmt.Errorf("the connection broke: %w", store.ErrInDoubt)
 		}
 		return false, nil
 	})
+
 	_, err := w.Provision.Join(t.Context(), j.attempt())
 	if !errors.Is(err, store.ErrInDoubt) {
-		t.Fatalf("%v, want in doubt", err)
+		t.Fatalf("Join: got error %v, want ErrInDoubt", err)
 	}
-	w.engine.setSpoil(nil)
+
+	w.engine.setCommitHook(nil)
 	answer, err := w.Provision.Join(t.Context(), j.attempt())
 	must.Do(t, err)
 	if answer.NodeId != j.id() || w.key(secret.ID()).Uses != 1 {
-		t.Errorf("answer for %s, %d uses", answer.NodeId, w.key(secret.ID()).Uses)
+		t.Errorf("the retry returned node %s with %d key uses, want the same node and 1 use",
+			answer.NodeId, w.key(secret.ID()).Uses)
 	}
 }
 
-func TestTenRaceForThreeUses(t *testing.T) {
+func TestConcurrentJoinsRespectMaxUses(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	secret := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.MaxUses = proto.Uint32(3) })
+
 	var mu sync.Mutex
 	results := map[fault.Kind]int{}
 	admitted := 0
@@ -368,18 +387,21 @@ func TestTenRaceForThreeUses(t *testing.T) {
 		})
 	}
 	racers.Wait()
+
 	if admitted != 3 || results[fault.Exhausted] != 7 || w.key(secret.ID()).Uses != 3 ||
 		len(w.view().Keyring.NodesUnder(secret.ID())) != 3 {
-		t.Errorf("%d admitted, refusals %v, %d uses", admitted, results, w.key(secret.ID()).Uses)
+		t.Errorf("%d joins admitted, refusals by kind %v, %d key uses; want 3 admitted, 7 Exhausted and 3 uses",
+			admitted, results, w.key(secret.ID()).Uses)
 	}
 }
 
-// Names and places are rules over many records: they hold when many come at once.
-func TestRacersShareNoNameAndNoPlace(t *testing.T) {
+// Unique names and max_active are constraints across many records, and must hold under concurrent joins.
+func TestConcurrentJoinsRespectMaxActiveAndUniqueNames(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	secret := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.MaxActive = 2 })
 	other := w.issue(nil)
+
 	var racers sync.WaitGroup
 	for i := range 8 {
 		a, b := newJoiner(t, secret, fmt.Sprintf("place-%d", i), "eu-west"), newJoiner(t, other, "the-same",
@@ -388,42 +410,46 @@ func TestRacersShareNoNameAndNoPlace(t *testing.T) {
 		racers.Go(func() { _, _ = w.Provision.Join(t.Context(), b.attempt()) })
 	}
 	racers.Wait()
+
 	if n := len(w.view().Keyring.NodesUnder(secret.ID())); n != 2 {
-		t.Errorf("%d nodes on 2 places", n)
+		t.Errorf("%d nodes joined with a key whose max_active is 2, want 2", n)
 	}
 	if n := len(w.view().Keyring.NodesUnder(other.ID())); n != 1 {
-		t.Errorf("%d nodes of one name", n)
+		t.Errorf("%d nodes joined with the same name, want 1", n)
 	}
 }
 
-func TestAnUnconfirmedJoinReturnsItsUse(t *testing.T) {
+func TestUnconfirmedJoinReturnsKeyUse(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	secret := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.MaxUses = proto.Uint32(1) })
 	j := newJoiner(t, secret, "web-1", "eu-west")
 	_, err := w.Provision.Join(t.Context(), j.attempt())
 	must.Do(t, err)
+
 	w.clock.advance(keyring.UnconfirmedAfter)
 	w.eventually("departure", func() bool { return w.node(j).State == keyring.NodeLeft })
 	if k := w.key(secret.ID()); k.Uses != 0 || k.State != keyring.KeyActive || len(k.RecentUses) != 0 {
-		t.Errorf("key: %+v", k)
+		t.Errorf("key = %+v, want it active again with no uses", k)
 	}
 	if k := w.view().Keyring.ActiveSessionKey(j.id()); k != nil {
-		t.Errorf("its session key still signs: %+v", k)
+		t.Errorf("the departed node still has the active session key %+v, want none", k)
 	}
+
 	_, err = w.Provision.Confirm(t.Context(), j.id())
 	wantKind(t, "confirm too late", err, fault.Conflict, "left")
 	w.outlastDeparture(j)
 	w.joined(secret, "web-1", "eu-west") // the use and the name are free again
 }
 
-func TestConfirmRenewLeave(t *testing.T) {
+func TestNodeConfirmsRenewsAndLeaves(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	j := w.joined(w.boot, "web-1", "eu-west")
 	before := w.view().Revision
 	if _, err := w.Provision.Confirm(t.Context(), j.id()); err != nil || w.view().Revision != before {
-		t.Errorf("confirm again: %v, revision %v, was %v", err, w.view().Revision, before)
+		t.Errorf("second Confirm: error %v, revision %v (was %v); want no error and no write",
+			err, w.view().Revision, before)
 	}
 	_, err := w.Provision.Confirm(t.Context(), "n-nobody")
 	wantKind(t, "confirm nobody", err, fault.NotFound, "n-nobody")
@@ -435,8 +461,10 @@ func TestConfirmRenewLeave(t *testing.T) {
 	must.Do(t, err)
 	if want := w.clock.now().Add(keyring.NodeCertLife); !cert.NotAfter.Equal(want) ||
 		!w.node(j).CertExpiresAt.Equal(want) {
-		t.Errorf("until %v, record %v, want %v", cert.NotAfter, w.node(j).CertExpiresAt, want)
+		t.Errorf("certificate expires at %v and the node record says %v, want %v for both",
+			cert.NotAfter, w.node(j).CertExpiresAt, want)
 	}
+
 	_, err = w.Provision.Renew(t.Context(), j.id(), w.firstNode.body.Csr)
 	wantKind(t, "renew for another key", err, fault.Denied, "not for the node's own key")
 	_, err = w.Provision.Renew(t.Context(), j.id(), []byte("x"))
@@ -444,53 +472,58 @@ func TestConfirmRenewLeave(t *testing.T) {
 
 	_, err = w.Provision.Leave(t.Context(), j.id())
 	must.Do(t, err)
-	must.Do(t, second(w.Provision.Leave(t.Context(), j.id()))) // the answer was lost
+	must.Do(t, errOf2(w.Provision.Leave(t.Context(), j.id()))) // a retry, as after a lost response
 	if n := w.node(j); n.State != keyring.NodeLeft || n.Reason != "left" {
-		t.Errorf("node: %+v", n)
+		t.Errorf("node record = %+v, want it left with the reason \"left\"", n)
 	}
 	if records := w.auditLog.with(audit.KindAdmin, "action", "node.leave"); len(records) != 1 ||
 		records[0].Detail["node"] != j.id() {
-		t.Errorf("records: %v", records)
+		t.Errorf("node.leave records = %v, want one for this node", records)
 	}
 	for _, k := range w.view().Keyring.SigningKeysOf(j.id()) {
 		if k.State != keyring.SigningVerifyOnly {
-			t.Errorf("session key %s is %s: what it signed counts until it is over", k.KID, k.State)
+			t.Errorf("session key %s is %s, want verify-only so that its tokens stay valid until they expire", k.KID, k.State)
 		}
 	}
+
 	_, err = w.Provision.Renew(t.Context(), j.id(), j.body.Csr)
 	wantKind(t, "renew after leaving", err, fault.Denied, "left")
 	_, err = w.Provision.Leave(t.Context(), w.firstNode.id())
 	wantKind(t, "the last control node leaves", err, fault.Denied, "add control nodes first")
 }
 
-func TestASilentNodeLapsesDepartsAndComesBack(t *testing.T) {
+func TestSilentNodeExpiresThenRecoversOrLeaves(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	j, gone := w.joined(w.boot, "web-1", "eu-west"), w.joined(w.boot, "web-2", "eu-west")
+
 	w.pass(keyring.ExpireAfter, j, gone)
 	w.eventually("lapse", func() bool {
 		return w.node(j).State == keyring.NodeExpired && w.node(gone).State == keyring.NodeExpired
 	})
+
 	_, err := w.Provision.Renew(t.Context(), j.id(), j.body.Csr)
 	must.Do(t, err)
 	if w.node(j).State != keyring.NodeActive {
-		t.Errorf("its key did not bring it back: %s", w.node(j).State)
+		t.Errorf("node state after a renewal = %s, want active", w.node(j).State)
 	}
+
 	w.pass(keyring.LeftAfter, gone)
-	w.eventually("departure, which is recorded", func() bool {
+	w.eventually("the node that stayed silent has left, with an audit record", func() bool {
 		records := w.auditLog.with(audit.KindAdmin, "action", "node.left")
 		return w.node(gone).State == keyring.NodeLeft && len(records) == 1 && records[0].Detail["node"] == gone.id()
 	})
 	if n := w.node(w.firstNode); n.State != keyring.NodeActive {
-		t.Errorf("the founder is %s", n.State)
+		t.Errorf("state of the first node = %s, want active", n.State)
 	}
 }
 
-func TestOnlyTheLeaderWrites(t *testing.T) {
+func TestNonLeaderRejectsCallsAndNamesLeader(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t) // does not lead
-	w.eventually("a view", func() bool { return w.view() != nil })
+	w := newFixture(t) // this node is not the leader
+	w.eventually("the first view is available", func() bool { return w.view() != nil })
 	before := w.view().Revision
+
 	for what, call := range map[string]func() error{
 		"join": func() error {
 			_, err := w.Provision.Join(t.Context(), newJoiner(t, w.boot, "x", "eu-west").attempt())
@@ -518,25 +551,28 @@ func TestOnlyTheLeaderWrites(t *testing.T) {
 		var elsewhere *txn.NotLeaderError
 		if !errors.As(err, &elsewhere) || elsewhere.ID != "n-other" || elsewhere.Address != "127.0.0.1:2" ||
 			!fault.Is(err, fault.Unavailable) {
-			t.Errorf("%s: %v, want the leader's name and address", what, err)
+			t.Errorf("%s on a follower: got error %v, want an Unavailable NotLeaderError with the leader's name and address",
+				what, err)
 		}
 	}
-	if w.view().Revision != before || !strings.Contains(second(w.RequireLeader()).Error(), "n-other") {
-		t.Errorf("something was written, or %v", second(w.RequireLeader()))
+
+	if w.view().Revision != before || !strings.Contains(errOf2(w.RequireLeader()).Error(), "n-other") {
+		t.Errorf("the follower wrote to the state, or RequireLeader = %v does not name n-other", errOf2(w.RequireLeader()))
 	}
 }
 
-// A new leader whose clock is behind writes no earlier time than the one before it.
-func TestTimesNeverGoBack(t *testing.T) {
+// A new leader whose clock is behind must not write timestamps earlier than its predecessor's.
+func TestTimestampsNeverGoBackwards(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	created := w.clock.now()
 	w.clock.advance(-time.Hour)
 	w.start()
+
 	j := newJoiner(t, w.boot, "x", "eu-west")
 	_, err := w.Provision.Join(t.Context(), j.attempt())
 	must.Do(t, err)
 	if at := w.node(j).EnrolledAt; at.Before(created) {
-		t.Errorf("enrolled at %v, before the mesh was founded at %v", at, created)
+		t.Errorf("EnrolledAt = %v, want no earlier than the mesh's creation at %v", at, created)
 	}
 }

@@ -19,8 +19,9 @@ import (
 
 const allowSales = "allow: [{groups: [sso/sales]}]"
 
-// duringReview runs f in the middle of each review that loads the users late: an editor's change that names a
-// new group, or a deletion that drops one. It fails the test if the review holds the write lock.
+// duringReview runs f in the middle of each review that loads the known users lazily: an editor's change
+// that names a new group, or a deletion that drops one. It fails the test if the review holds the write
+// lock.
 func (w *editorWorld) duringReview(f func(review int)) (reviews *int) {
 	reviews = new(int)
 	nested := false
@@ -33,7 +34,7 @@ func (w *editorWorld) duringReview(f func(review int)) (reviews *int) {
 
 		ctx, cancel := context.WithTimeout(w.t.Context(), patience)
 		defer cancel()
-		must.Do(w.t, second(w.Act(ctx, "take the write lock", func(*txn.Tx) error { return nil })))
+		must.Do(w.t, errOf2(w.Act(ctx, "take the write lock", func(*txn.Tx) error { return nil })))
 
 		*reviews++
 		f(*reviews)
@@ -51,11 +52,11 @@ func TestReviewDoesNotHoldWriteLock(t *testing.T) {
 	must.Get(w.applies(shopRoute("web", allowSales)))
 	must.Get(w.Delete(t.Context(), "admin/ana", resource.Ref{Kind: "Route", Name: "shop.web"}))
 	if *reviews != 3 {
-		t.Errorf("%d reviews, want one for each call", *reviews)
+		t.Errorf("reviews = %d, want 3, one for each call", *reviews)
 	}
 }
 
-func TestOvertakenChangeIsReviewedAgain(t *testing.T) {
+func TestEditorChangeIsReviewedAgainAfterConcurrentChange(t *testing.T) {
 	t.Parallel()
 	w := startEditor(t)
 	reviews := w.duringReview(func(n int) {
@@ -66,11 +67,11 @@ func TestOvertakenChangeIsReviewedAgain(t *testing.T) {
 
 	must.Get(w.applies(shopRoute("web", allowSales)))
 	if routes := len(w.view().Config.Routes); *reviews != control.MaxOvertaken+1 || routes != control.MaxOvertaken+2 {
-		t.Errorf("%d routes after %d reviews", routes, *reviews)
+		t.Errorf("got %d routes after %d reviews, want MaxOvertaken+2 routes and MaxOvertaken+1 reviews", routes, *reviews)
 	}
 }
 
-func TestCommitChecksChangesDuringReview(t *testing.T) {
+func TestCommitDetectsChangesMadeDuringReview(t *testing.T) {
 	t.Parallel()
 	owner := func(yaml string) func(*editorWorld) { return func(w *editorWorld) { w.ownerApplies(yaml) } }
 	join := func(w *editorWorld) {
@@ -96,16 +97,17 @@ func TestCommitChecksChangesDuringReview(t *testing.T) {
 
 			req := apply(t, shopRoute("web", allowSales))
 			req.Base = map[string][]byte{"Route/shop.web": nil}
-			wantKind(t, "the editor's change", second(w.send(req)), tc.want, says)
+			wantKind(t, "the editor's change", errOf2(w.send(req)), tc.want, says)
 		})
 	}
 }
 
-func TestReviewStopsWhenCallerLeaves(t *testing.T) {
+func TestReviewStopsWhenCallerCancels(t *testing.T) {
 	t.Parallel()
 	w := startEditor(t)
 
-	// The second check of the session immediately precedes the analysis of the rules.
+	// The second check of the session immediately precedes the analysis of the rules, so the test cancels
+	// there.
 	var leave context.CancelFunc
 	w.onAuthorize = func() {
 		if leave != nil {
@@ -122,15 +124,16 @@ func TestReviewStopsWhenCallerLeaves(t *testing.T) {
 	req := apply(t, shopRoute("web", "path: /a, deny: [{anyone: true, paths: [/b/]}]"))
 	for _, req.DryRun = range []bool{true, false} {
 		if _, err := asEditor(w, v1.ConfigService_Apply_FullMethodName, leaving, req); !errors.Is(err, context.Canceled) {
-			t.Errorf("dry run %v: got %v", req.DryRun, err)
+			t.Errorf("dry run = %v: got error %v, want context.Canceled", req.DryRun, err)
 		}
 	}
-	wantKind(t, "a caller who waits", second(w.send(req)), fault.Invalid, "matches no request")
+	wantKind(t, "a caller who waits", errOf2(w.send(req)), fault.Invalid, "matches no request")
 
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 	if findings, unchecked := w.Review(ctx, w.view()); len(findings) > 0 || len(unchecked) != 1 {
-		t.Errorf("doctor's interrupted review: findings %q, unchecked %q", findings, unchecked)
+		t.Errorf("canceled doctor review: findings %q, unchecked %q; want no findings and one unchecked item",
+			findings, unchecked)
 	}
 }
 
@@ -142,12 +145,12 @@ func TestRevocationPreviewsDoNotTakeWriteLock(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), patience)
 	defer cancel()
 
-	must.Do(t, second(w.Act(ctx, "hold the write lock", func(*txn.Tx) error {
+	must.Do(t, errOf2(w.Act(ctx, "hold the write lock", func(*txn.Tx) error {
 		_, _, err := w.Provision.PreviewKeyRevocation(ctx, "admin/ana",
 			&v1.RevokeKeyRequest{Key: key.ID(), Cascade: v1.Cascade_CASCADE_KILL})
 		if err != nil {
 			return err
 		}
-		return second(w.Provision.PreviewNodeRevocation(ctx, &v1.PreviewNodeRevocationRequest{Node: node.id()}))
+		return errOf2(w.Provision.PreviewNodeRevocation(ctx, &v1.PreviewNodeRevocationRequest{Node: node.id()}))
 	})))
 }

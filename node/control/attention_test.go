@@ -16,10 +16,10 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestTheStatusSaysWhatWantsAnOperatorsEye(t *testing.T) {
+func TestStatusWarnsAboutKeyRotationsAndRestores(t *testing.T) {
 	t.Parallel()
 	w := start(t)
-	says := func(what string, want ...string) {
+	wantWarnings := func(what string, want ...string) {
 		t.Helper()
 		status, err := w.Status(t.Context())
 		must.Do(t, err)
@@ -32,67 +32,71 @@ func TestTheStatusSaysWhatWantsAnOperatorsEye(t *testing.T) {
 			ok = ok && strings.Contains(got[i], want[i])
 		}
 		if !ok {
-			t.Errorf("%s: %q, want %q", what, got, want)
+			t.Errorf("%s: status warnings = %q, want %q", what, got, want)
 		}
 	}
-	says("a quiet mesh")
+
+	wantWarnings("a quiet mesh")
 	scheduled := w.issue(func(r *iapmeshv1.IssueKeyRequest) {
 		r.RotateEvery, r.Rotator, r.Ttl = durationpb.New(time.Hour), w.firstNode.id(),
 			durationpb.New(90*24*time.Hour)
 	})
 	w.clock.advance(time.Hour + keyring.OverdueAfter)
-	says("due, and not for long")
+	wantWarnings("due, and not for long")
 	w.clock.advance(time.Second)
 	overdue := "(" + scheduled.ID() + ") is overdue: node founder should have rotated it at "
-	says("overdue", overdue)
+	wantWarnings("overdue", overdue)
 
-	// The rotator says why; who is not asked to rotate the key says nothing that counts.
+	// The warning includes the rotator's error. Errors reported by other nodes are ignored.
 	proxy := w.joined(w.boot, "px", "eu-west")
-	fails := func(by, key, text string) {
+	reportRotationFailure := func(by, key, text string) {
 		w.Reports.Set(by, &iapmeshv1.NodeReport{FailingRotations: []*iapmeshv1.FailingRotation{
 			{KeyId: strings.Repeat("k", 1000)}, {KeyId: key, Error: text}}})
 	}
-	fails(proxy.id(), scheduled.ID(), "a lie")
-	says("overdue, and another complains", overdue)
-	fails(w.firstNode.id(), scheduled.ID(), "store: "+strings.Repeat("disk full, ", 100))
-	says("overdue, with why", overdue)
+	reportRotationFailure(proxy.id(), scheduled.ID(), "a lie")
+	wantWarnings("overdue, and another complains", overdue)
+	reportRotationFailure(w.firstNode.id(), scheduled.ID(), "store: "+strings.Repeat("disk full, ", 100))
+	wantWarnings("overdue, with why", overdue)
 	status, err := w.Status(t.Context())
 	must.Do(t, err)
 	if text := status.Warnings[0].Text; !strings.Contains(text, "Z: store: disk full") ||
 		len(text) > 500 {
-		t.Errorf("%d bytes: %s", len(text), text)
+		t.Errorf("warning has %d bytes, want at most 500, including the rotator's error: %s", len(text), text)
 	}
+
 	failing := w.issue(func(r *iapmeshv1.IssueKeyRequest) {
 		r.RotateEvery, r.Rotator, r.Ttl = durationpb.New(time.Hour), w.firstNode.id(),
 			durationpb.New(90*24*time.Hour)
 	})
-	fails(w.firstNode.id(), failing.ID(), "store: exit status 1")
-	says("one that is not due for long", "node founder cannot rotate key", overdue)
+	reportRotationFailure(w.firstNode.id(), failing.ID(), "store: exit status 1")
+	wantWarnings("one that is not due for long", "node founder cannot rotate key", overdue)
+
 	w.allNodesReport()
 	_, _, _, err = w.Provision.RevokeKey(t.Context(), "admin/ana", revokeKey(failing.ID()))
 	must.Do(t, err)
-	says("nothing fails any more", overdue)
+	wantWarnings("nothing fails any more", overdue)
 
 	saved := w.saved()
 	serial, _, err := w.Secrets.RotateAuthority(t.Context(), "admin/ana", false)
 	must.Do(t, err)
-	says("a CA that is being replaced is no warning", overdue)
+	wantWarnings("a CA that is being replaced is no warning", overdue)
 	_, _, err = w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))
 	must.Do(t, err)
-	says("restored: the key is held back", "restored under epoch 2", "has not confirmed it and may still be serving")
+	wantWarnings("restored: the key is held back", "restored under epoch 2", "has not confirmed it and may still be serving")
+
 	w.confirm()
-	says("confirmed", overdue)
+	wantWarnings("confirmed", overdue)
 	_, _, _, err = w.Provision.RevokeKey(t.Context(), "admin/ana", revokeKey(scheduled.ID()))
 	must.Do(t, err)
-	w.eventually("the CA to issue, once all have acknowledged it", func() bool {
+	w.eventually("the new CA is active, after all nodes have acknowledged it", func() bool {
 		w.clock.advance(time.Second)
 		w.allNodesReport()
 		return w.view().Keyring.Authorities[serial].State == keyring.AuthorityActive
 	})
-	says("all is done")
+	wantWarnings("all is done")
 }
 
-func TestTheStatusNamesAggregatorsThatTakeNothing(t *testing.T) {
+func TestStatusNamesAggregatorsThatRejectRecords(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	key := w.issue(
@@ -100,12 +104,14 @@ func TestTheStatusNamesAggregatorsThatTakeNothing(t *testing.T) {
 	agg := w.joined(key, "agg", "eu-west", iapmeshv1.Role_ROLE_AGGREGATOR)
 	fills := w.joined(w.boot, "px-1", "eu-west")
 	other := w.joined(w.boot, "px-2", "eu-west")
+
 	failing := []*iapmeshv1.FailingAggregator{{NodeId: "n-unknown"},
 		{NodeId: agg.id(), Error: "no space left" + strings.Repeat("!", 1000)}}
 	w.Reports.Set(fills.id(), &iapmeshv1.NodeReport{AuditLagMs: 31_000, AuditFullness: 0.25,
 		FailingAggregators: failing})
 	w.Reports.Set(other.id(), &iapmeshv1.NodeReport{AuditLagMs: 29_000, AuditFullness: 0.5,
 		FailingAggregators: failing})
+
 	status, err := w.Status(t.Context())
 	must.Do(t, err)
 	said := map[string]string{}
@@ -114,10 +120,11 @@ func TestTheStatusNamesAggregatorsThatTakeNothing(t *testing.T) {
 	}
 	if text := said[agg.id()]; len(said) != 2 || len(text) > 500 || !strings.HasPrefix(text,
 		"aggregator agg is not accepting audit records from px-1 (2 nodes in total): no space left") {
-		t.Errorf("%d bytes of %d: %q", len(text), len(said), said)
+		t.Errorf("the aggregator's warning has %d bytes and there are %d warnings, want at most 500 bytes, naming px-1 and the error, and 2 warnings: %q",
+			len(text), len(said), said)
 	}
 	if text := said[fills.id()]; !strings.Contains(text, "from 1 node; the log on px-1 is 25% full") {
-		t.Errorf("%q", text)
+		t.Errorf("warning for px-1 = %q, want it to say that 1 node lags and its log is 25%% full", text)
 	}
 }
 
@@ -143,19 +150,19 @@ func TestRestartedAggregatorIsReportedOnlyAfterNodesHaveRetried(t *testing.T) {
 
 	w.pass(30*time.Second, agg)
 	if !warns() {
-		t.Error("no warning while the aggregator is down")
+		t.Error("the status has no warning while the aggregator is down, want one")
 	}
 
 	w.allNodesReport()
 	for seconds := 0; seconds <= 60; seconds += 5 {
 		if got, want := warns(), seconds >= 45; got != want {
-			t.Errorf("%d s after the aggregator has returned: warning %t, want %t", seconds, got, want)
+			t.Errorf("%d s after the aggregator returned: warning = %t, want %t", seconds, got, want)
 		}
 		w.pass(5 * time.Second)
 	}
 }
 
-func TestTheStatusNamesUpstreamsThatFail(t *testing.T) {
+func TestStatusNamesFailingUpstreams(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	failing := &iapmeshv1.NodeReport{FailingUpstreams: []*iapmeshv1.FailingUpstream{{Route: "shop",
@@ -163,10 +170,12 @@ func TestTheStatusNamesUpstreamsThatFail(t *testing.T) {
 	for _, name := range []string{"px-1", "px-2"} {
 		w.Reports.Set(w.joined(w.boot, name, "eu-west").id(), proto.CloneOf(failing))
 	}
+
 	status, err := w.Status(t.Context())
 	must.Do(t, err)
 	if len(status.Warnings) != 1 || len(status.Warnings[0].Text) > 500 || !strings.HasPrefix(status.Warnings[0].Text,
 		"upstream http://10.0.0.7:8080 of route shop does not answer px-1 (2 nodes in total): connection refused") {
-		t.Errorf("%v", status.Warnings)
+		t.Errorf("warnings = %v, want one of at most 500 bytes that names the upstream, the route and px-1, and counts 2 nodes",
+			status.Warnings)
 	}
 }

@@ -15,7 +15,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// lossService picks its service from all that are registered.
+// lossService is a service registrar that captures only the AuditLossService.
 type lossService struct {
 	iapmeshv1.AuditLossServiceServer
 }
@@ -26,12 +26,13 @@ func (s *lossService) RegisterService(desc *grpc.ServiceDesc, impl any) {
 	}
 }
 
-func TestAnAcceptedLossIsKeptAndRecorded(t *testing.T) {
+func TestAcceptedLossIsStoredAndRecorded(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	before := w.source.Load().FeaturesInUse()
 	var s lossService
 	w.Register(&s, control.Local{})
+
 	ctx := txn.WithCaller(t.Context(), "admin/ana")
 	node, run := w.source.Load().Keyring.NodesByRegion()[0].ID, audit.Run(5).String()
 	request := func(change func(*iapmeshv1.AcceptLossRequest, *iapmeshv1.LostRange)) *iapmeshv1.AcceptLossRequest {
@@ -40,6 +41,7 @@ func TestAnAcceptedLossIsKeptAndRecorded(t *testing.T) {
 		change(req, req.Ranges[0])
 		return req
 	}
+
 	type (
 		req    = iapmeshv1.AcceptLossRequest
 		ranged = iapmeshv1.LostRange
@@ -53,12 +55,13 @@ func TestAnAcceptedLossIsKeptAndRecorded(t *testing.T) {
 		"needs an end":    func(_ *req, r *ranged) { r.ToRun = audit.EndOfLog },
 		"must be 1 to 50": func(r *req, _ *ranged) { r.Ranges = make([]*ranged, audit.MaxAccepted+1) },
 	} {
-		wantKind(t, says, second(s.AcceptLoss(ctx, request(change))), fault.Invalid, says)
+		wantKind(t, says, errOf2(s.AcceptLoss(ctx, request(change))), fault.Invalid, says)
 	}
+
 	for range 2 {
-		must.Do(t, second(s.AcceptLoss(ctx, request(func(*req, *ranged) {}))))
+		must.Do(t, errOf2(s.AcceptLoss(ctx, request(func(*req, *ranged) {}))))
 	}
-	wantKind(t, "the same id", second(s.AcceptLoss(ctx, request(func(_ *req, r *ranged) { r.To++ }))),
+	wantKind(t, "the same id", errOf2(s.AcceptLoss(ctx, request(func(_ *req, r *ranged) { r.To++ }))),
 		fault.Conflict, "another loss")
 
 	list := func(ctx context.Context, after string) []*iapmeshv1.AcceptedLoss {
@@ -67,8 +70,9 @@ func TestAnAcceptedLossIsKeptAndRecorded(t *testing.T) {
 		return resp.Losses
 	}
 	if all := list(ctx, ""); len(all) != 1 || all[0].By != "admin/ana" || len(list(ctx, all[0].Id)) > 0 {
-		t.Errorf("listed: %v", all)
+		t.Errorf("ListAcceptedLosses = %v, want one loss by admin/ana and no further page", all)
 	}
+
 	var recorded []string
 	w.auditLog.mu.Lock()
 	for _, r := range w.auditLog.records {
@@ -78,9 +82,10 @@ func TestAnAcceptedLossIsKeptAndRecorded(t *testing.T) {
 	}
 	w.auditLog.mu.Unlock()
 	if got := fmt.Sprint(recorded); got != "[admin/ana 20 a disk failed]" {
-		t.Errorf("recorded: %s", got)
+		t.Errorf("audit records of the accepted loss = %s, want [admin/ana 20 a disk failed]", got)
 	}
+
 	if used := w.source.Load().FeaturesInUse(); len(used) != len(before) {
-		t.Errorf("it ends the way back to 0.2: %v", used)
+		t.Errorf("features in use = %v, want them unchanged so that a rollback to 0.2 stays possible", used)
 	}
 }

@@ -15,9 +15,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// call is one call of a node, as its server takes it. method is like MeshService/Renew, and answer is the
-// handler's.
-func (w *world) call(node, method string, answer error) error {
+// call passes one call from a node through the server's limiting interceptor. method looks like
+// MeshService/Renew, and answer is the error that the handler returns.
+func (w *fixture) call(node, method string, answer error) error {
 	server := w.server(func() (string, error) { return node, nil }, nil)
 	info := &grpc.UnaryServerInfo{FullMethod: "/iapmesh.v1." + method}
 	_, err := server.Limit(w.t.Context(), nil, info,
@@ -25,10 +25,11 @@ func (w *world) call(node, method string, answer error) error {
 	return fault.FromStatus(err)
 }
 
-// Whoever adds a call has to say what bounds it: one without a row is refused.
-func TestEveryCallOfANodeHasItsBound(t *testing.T) {
+// Every RPC that nodes may call needs a row in rpctable that sets its limit. An RPC without a row is
+// refused.
+func TestEveryNodeRPCHasLimit(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	var calls []string
 	for _, m := range iapmeshv1.MeshService_ServiceDesc.Methods {
 		calls = append(calls, "MeshService/"+m.MethodName)
@@ -37,21 +38,23 @@ func TestEveryCallOfANodeHasItsBound(t *testing.T) {
 		calls = append(calls, "MeshService/"+s.StreamName)
 	}
 	if len(calls) < 12 {
-		t.Errorf("only %d calls: %v", len(calls), calls)
+		t.Errorf("found only %d RPCs, want at least 12: %v", len(calls), calls)
 	}
+
 	for _, name := range calls {
 		if err := w.call("n-1", name, nil); err != nil {
 			t.Errorf("%s: rpctable does not admit nodes: %v", name, err)
 		}
 	}
+
 	wantKind(t, "a call without a row", w.call("n-1", "MeshService/New", nil), fault.Denied, "no node may call it")
 	wantKind(t, "a call for administrators", w.call("n-1", "KeyService/IssueKey", nil), fault.Denied,
 		"no node may call it")
 }
 
-func TestSearchesDoNotUseUpTheLimitForRecordings(t *testing.T) {
+func TestSearchesDoNotExhaustRecordingReadLimit(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	server := w.server(func() (string, error) { return "n-1", nil }, nil)
 	info := &grpc.UnaryServerInfo{FullMethod: iapmeshv1.ReadingService_RecordReading_FullMethodName}
 	search := &iapmeshv1.RecordReadingRequest{Search: &iapmeshv1.AuditSearch{}}
@@ -63,21 +66,22 @@ func TestSearchesDoNotUseUpTheLimitForRecordings(t *testing.T) {
 	wantKind(t, "a flood of searches", fault.FromStatus(err), fault.Exhausted, "too often")
 
 	if err := w.call("n-1", "ReadingService/RecordReading", nil); err != nil {
-		t.Errorf("an owner cannot read a recording: %v", err)
+		t.Errorf("RecordReading after a flood of searches: got error %v, want nil", err)
 	}
 }
 
-func TestANodeThatWritesWithoutEndIsStopped(t *testing.T) {
+func TestNodeWriteRPCsAreRateLimited(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	for _, name := range []string{"Confirm", "Renew", "AnnounceSigningKey", "Leave", "ProposeSuccessor",
 		"CompleteRotation"} {
 		name = "MeshService/" + name
-		for range 1000 { // an honest node repeats what failed
+		for range 1000 { // an honest node retries failed calls, so they must not count
 			if err := w.call("n-1", name, errors.New("no leader")); fault.Is(err, fault.Exhausted) {
-				t.Fatalf("%s: a call that failed counts: %v", name, err)
+				t.Fatalf("%s: failed calls count against the limit, want them not to: %v", name, err)
 			}
 		}
+
 		var err error
 		taken := 0
 		for ; err == nil && taken < 1000; taken++ {
@@ -85,50 +89,53 @@ func TestANodeThatWritesWithoutEndIsStopped(t *testing.T) {
 		}
 		wantKind(t, name, err, fault.Exhausted, "too often: retry in ")
 		if taken < 20 {
-			t.Errorf("%s: only %d calls were taken", name, taken)
+			t.Errorf("%s: only %d calls were accepted before the limit, want at least 20", name, taken)
 		}
 		if err := w.call("n-2", name, nil); err != nil {
-			t.Errorf("%s: another node is refused, too: %v", name, err)
+			t.Errorf("%s from another node: got error %v, want nil because limits are per node", name, err)
 		}
 	}
+
 	w.clock.advance(time.Minute)
 	must.Do(t, w.call("n-1", "MeshService/Renew", nil))
 }
 
-func TestANodeEndsItsUsersSessions(t *testing.T) {
+func TestProxyCanEndUserSessions(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	collector := w.joined(
 		w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.Grants = []iapmeshv1.Role{iapmeshv1.Role_ROLE_AGGREGATOR} }),
 		"collector", "eu-west", iapmeshv1.Role_ROLE_AGGREGATOR)
 	end := func(node *joiner, session, token string) error {
-		return second(w.Provision.EndSession(t.Context(), node.id(),
+		return errOf2(w.Provision.EndSession(t.Context(), node.id(),
 			&iapmeshv1.EndSessionRequest{SessionId: session, Subject: "okta/eve", Token: token}))
 	}
+
 	must.Do(t, end(w.firstNode, "sid-1", "token sid-1 okta/ana"))
 	revocation := w.view().Keyring.Revoked("sid-1", "okta/ana", w.view().Revision)
 	if revocation == nil {
-		t.Fatal("the session goes on")
+		t.Fatal("the session is not revoked after EndSession, want a revocation")
 	}
 	if left := revocation.ExpiresAt.Sub(w.clock.now()); left < 2*keyring.SessionTokenLife ||
 		left > 3*keyring.SessionTokenLife {
-		t.Errorf("it is refused for %s", left)
+		t.Errorf("the revocation lasts %s, want 2 to 3 times SessionTokenLife", left)
 	}
-	// The user is the token's, whatever the node says.
+
+	// The recorded user comes from the token, not from the node's request.
 	if rs := w.auditLog.with(audit.KindRevocation, "value", "sid-1"); len(rs) != 1 ||
 		rs[0].Actor.Subject != "node/"+w.firstNode.id() || rs[0].Detail["user"] != "okta/ana" {
-		t.Errorf("records: %+v", rs)
+		t.Errorf("revocation records = %+v, want one by the node, for the user okta/ana", rs)
 	}
 	wantKind(t, "a node that is no proxy", end(collector, "sid-2", "token sid-2 okta/ana"), fault.Denied,
 		"not a proxy")
 
-	// A session that nobody has seen counts for another bound, and no user is named for it.
+	// Ending a session without a matching token counts against a separate limit, and its record names no user.
 	for session, token := range map[string]string{"invented-1": "", "invented-2": "token sid-1 okta/ana"} {
 		must.Do(t, end(w.firstNode, session, token))
-		must.Do(t, end(w.firstNode, session, token)) // changes nothing
+		must.Do(t, end(w.firstNode, session, token)) // repeating the call changes nothing
 		if rs := w.auditLog.with(audit.KindRevocation, "value", session); len(rs) != 1 ||
 			rs[0].Detail["user"] != "" || rs[0].Detail["reason"] == "signed out" {
-			t.Errorf("%s: %+v", session, rs)
+			t.Errorf("records for session %s = %+v, want one that names no user and does not say \"signed out\"", session, rs)
 		}
 	}
 }

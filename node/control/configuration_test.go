@@ -17,11 +17,12 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// apply asks for resources as a person writes them.
+// apply parses YAML resources into an ApplyRequest.
 func apply(t testing.TB, yaml string) *iapmeshv1.ApplyRequest {
 	t.Helper()
 	docs, err := resource.Parse("mesh.yaml", []byte(yaml))
 	must.Do(t, err)
+
 	req := &iapmeshv1.ApplyRequest{}
 	for _, d := range docs {
 		req.Resources = append(req.Resources, &iapmeshv1.Resource{Kind: d.Ref().Kind, Name: d.Ref().Name,
@@ -38,7 +39,7 @@ func zones(names ...string) string {
 	return b.String()
 }
 
-// actions are what an apply did, in order.
+// actions formats each change as "ACTION KIND/NAME", in order.
 func actions(changes []*iapmeshv1.ResourceChange) []string {
 	var out []string
 	for _, c := range changes {
@@ -54,7 +55,7 @@ func wantActions(t *testing.T, what string, changes []*iapmeshv1.ResourceChange,
 	}
 }
 
-func (w *world) blobs() int {
+func (w *fixture) blobs() int {
 	w.t.Helper()
 	entries, _, err := w.engine.List(w.t.Context(), state.PrefixBlob)
 	must.Do(w.t, err)
@@ -67,6 +68,7 @@ const app = "---\nkind: Route\nname: app\nhosts: [app.example.com]\nzone: inner\
 func TestApplyAndDelete(t *testing.T) {
 	t.Parallel()
 	w := start(t)
+
 	req := apply(t, zones("inner")+app)
 	req.DryRun = true
 	before := w.view().Revision
@@ -75,19 +77,21 @@ func TestApplyAndDelete(t *testing.T) {
 	wantActions(t, "dry run", dry.Changes, "create Route/app", "create Zone/inner")
 	if w.view().Revision != before || w.blobs() != 0 ||
 		len(w.auditLog.with(audit.KindAdmin, "action", "apply")) != 0 {
-		t.Error("a dry run wrote something")
+		t.Error("the dry run wrote to the state or the audit log, want no writes")
 	}
+
 	req.DryRun = false
 	done, err := w.Apply(t.Context(), "admin/ana", req)
 	must.Do(t, err)
 	v := w.view()
 	if done.Digest != dry.Digest || v.Config.Digest != done.Digest || v.Config.Match("app.example.com",
 		"/") == nil || w.source.Problem() != "" || after(done.Revision, v.Revision) {
-		t.Errorf("applied %x at %v, the view has %x at %v", done.Digest, done.Revision, v.Config.Digest, v.Revision)
+		t.Errorf("Apply returned digest %x at revision %v, and the view has %x at %v; want the view to serve the applied configuration",
+			done.Digest, done.Revision, v.Config.Digest, v.Revision)
 	}
 	if rs := w.auditLog.with(audit.KindAdmin, "changes", "create Route/app, create Zone/inner"); len(rs) != 1 ||
 		rs[0].Actor.Subject != "admin/ana" {
-		t.Errorf("records: %+v", rs)
+		t.Errorf("apply records = %+v, want one by admin/ana", rs)
 	}
 
 	at := w.view().Revision
@@ -95,7 +99,7 @@ func TestApplyAndDelete(t *testing.T) {
 	must.Do(t, err)
 	wantActions(t, "again", same.Changes, "unchanged Route/app", "unchanged Zone/inner")
 	if w.view().Revision != at {
-		t.Error("what is unchanged was written")
+		t.Error("applying unchanged resources wrote a new revision, want none")
 	}
 
 	_, err = w.Delete(t.Context(), "admin/ana", resource.Ref{Kind: "Zone", Name: "inner"})
@@ -106,16 +110,17 @@ func TestApplyAndDelete(t *testing.T) {
 	must.Do(t, err)
 	wantActions(t, "delete", gone.Changes, "delete Route/app")
 	if w.view().Config.Match("app.example.com", "/") != nil {
-		t.Error("the route is still served")
+		t.Error("the deleted route is still served")
 	}
 }
 
-func TestARefusedApplyWritesNothing(t *testing.T) {
+func TestRejectedApplyWritesNothing(t *testing.T) {
 	t.Parallel()
 	w := start(t)
-	must.Do(t, second(w.Apply(t.Context(), "admin/ana", apply(t, zones("inner")))))
+	must.Do(t, errOf2(w.Apply(t.Context(), "admin/ana", apply(t, zones("inner")))))
 	read, err := w.Resources(t.Context(), "Zone", "inner")
 	must.Do(t, err)
+
 	twice := apply(t, zones("a"))
 	twice.Resources = append(twice.Resources, twice.Resources[0])
 	stale := apply(t, "kind: Zone\nname: inner\nparents: [outer]\n"+zones("outer"))
@@ -123,12 +128,13 @@ func TestARefusedApplyWritesNothing(t *testing.T) {
 	appeared := apply(t, zones("new"))
 	appeared.Base = map[string][]byte{"Zone/new": read.Hashes["Zone/inner"]}
 	unexpected := apply(t, zones("b"))
-	unexpected.Base = map[string][]byte{"Zone/inner": nil} // read as absent
+	unexpected.Base = map[string][]byte{"Zone/inner": nil} // the client saw the zone as absent
 	many := &iapmeshv1.ApplyRequest{}
 	for i := range 5000 {
 		many.Resources = append(many.Resources, &iapmeshv1.Resource{Kind: "Zone", Name: fmt.Sprintf("z-%d", i),
 			Spec: fmt.Appendf(nil, `{"kind":"Zone","name":"z-%d"}`, i)})
 	}
+
 	for what, tc := range map[string]struct {
 		req  *iapmeshv1.ApplyRequest
 		kind fault.Kind
@@ -148,16 +154,17 @@ func TestARefusedApplyWritesNothing(t *testing.T) {
 		_, err := w.Apply(t.Context(), "admin/ana", tc.req)
 		wantKind(t, what, err, tc.kind, tc.says)
 		if w.view().Revision != at || w.blobs() != blobs {
-			t.Errorf("%s: something was written", what)
+			t.Errorf("%s: the rejected Apply wrote to the state, want no writes", what)
 		}
 	}
+
 	good := apply(t, "kind: Zone\nname: inner\nparents: [outer]\n"+zones("outer"))
 	good.Base = read.Hashes
-	must.Do(t, second(w.Apply(t.Context(), "admin/ana", good)))
+	must.Do(t, errOf2(w.Apply(t.Context(), "admin/ana", good)))
 }
 
-// More resources than one commit takes become one configuration at once, or not at all.
-func TestALargeApplyIsOneConfiguration(t *testing.T) {
+// Resources that do not fit in one commit still take effect all at once, or not at all.
+func TestLargeApplyIsAtomic(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	const n = 450
@@ -166,7 +173,8 @@ func TestALargeApplyIsOneConfiguration(t *testing.T) {
 		req.Resources = append(req.Resources, &iapmeshv1.Resource{Kind: "Zone", Name: fmt.Sprintf("z-%d", i),
 			Spec: fmt.Appendf(nil, `{"kind":"Zone","name":"z-%d"}`, i)})
 	}
-	w.engine.setSpoil(func(txn store.Txn) (bool, error) {
+
+	w.engine.setCommitHook(func(txn store.Txn) (bool, error) {
 		for _, e := range txn.Puts {
 			if e.Key == state.PathManifest {
 				return false, fault.New(fault.Unavailable, "the last commit does not come through")
@@ -174,49 +182,56 @@ func TestALargeApplyIsOneConfiguration(t *testing.T) {
 		}
 		return false, nil
 	})
+
 	empty := w.view().Config.Digest
 	_, err := w.Apply(t.Context(), "admin/ana", req)
 	wantKind(t, "the manifest's commit fails", err, fault.Unavailable, "the last commit")
 	if w.view().Config.Digest != empty || w.blobs() != n {
-		t.Errorf("configuration %x, %d blobs", w.view().Config.Digest, w.blobs())
+		t.Errorf("after the failed commit: configuration digest %x and %d blobs, want the empty configuration and 450 blobs",
+			w.view().Config.Digest, w.blobs())
 	}
-	w.engine.setSpoil(nil)
+
+	w.engine.setCommitHook(nil)
 	done, err := w.Apply(t.Context(), "admin/ana", req)
 	must.Do(t, err)
 	got, err := w.Resources(t.Context(), "", "")
 	must.Do(t, err)
 	if len(got.Resources) != n || len(got.Hashes) != n || string(got.ManifestDigest) != string(done.Digest[:]) {
-		t.Errorf("%d resources", len(got.Resources))
+		t.Errorf("Resources returned %d resources, want 450 with their hashes and the applied digest", len(got.Resources))
 	}
+
 	_, err = w.Resources(t.Context(), "Zone", "none")
 	wantKind(t, "one that is not there", err, fault.NotFound, "no Zone/none")
 }
 
-// Two who apply at once both get what they asked for.
-func TestRacingApplies(t *testing.T) {
+// Concurrent applies of different resources must not overwrite each other.
+func TestConcurrentAppliesAllTakeEffect(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	errs := make(chan error, 6)
 	for i := range cap(errs) {
 		req := apply(t, zones(fmt.Sprintf("z-%d", i)))
-		go func() { errs <- second(w.Apply(t.Context(), "admin/ana", req)) }()
+		go func() { errs <- errOf2(w.Apply(t.Context(), "admin/ana", req)) }()
 	}
+
 	for range cap(errs) {
 		must.Do(t, <-errs)
 	}
+
 	got, err := w.Resources(t.Context(), "Zone", "")
 	must.Do(t, err)
 	if len(got.Resources) != cap(errs) {
-		t.Errorf("%d of %d are there", len(got.Resources), cap(errs))
+		t.Errorf("stored zones = %d, want %d", len(got.Resources), cap(errs))
 	}
 }
 
-// What was set is nowhere in what the API answers.
-func TestASecretIsNeverReadBack(t *testing.T) {
+// The secret's value must not appear in API responses, in the store or in the audit log.
+func TestSecretValueIsNeverReadBack(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	const canary = "canary-5f1e"
-	must.Do(t, second(w.Secrets.SetSecret(t.Context(), "admin/ana", "okta", []byte(canary))))
+	must.Do(t, errOf2(w.Secrets.SetSecret(t.Context(), "admin/ana", "okta", []byte(canary))))
+
 	status, err := w.Status(t.Context())
 	must.Do(t, err)
 	resources, err := w.Resources(t.Context(), "", "")
@@ -228,22 +243,24 @@ func TestASecretIsNeverReadBack(t *testing.T) {
 		stored.WriteString(e.Key)
 		stored.Write(e.Value)
 	}
+
 	for _, text := range []string{status.String(), resources.String(), stored.String(),
 		fmt.Sprintf("%+v", w.auditLog.with(audit.KindAdmin, "name", "okta")[0])} {
 		if strings.Contains(text, canary) {
-			t.Errorf("it is in %.200s", text)
+			t.Errorf("the secret's value appears in plaintext in: %.200s", text)
 		}
 	}
 }
 
-// A commit that this node's term no longer covers says who leads.
-func TestALostLead(t *testing.T) {
+// Persistent conflicts, as after a lost term, are reported as Unavailable. Other store errors are Internal.
+func TestApplyReportsCommitFailuresByKind(t *testing.T) {
 	t.Parallel()
 	w := start(t)
-	w.engine.setSpoil(func(store.Txn) (bool, error) { return false, fault.New(fault.Conflict, "another term") })
+	w.engine.setCommitHook(func(store.Txn) (bool, error) { return false, fault.New(fault.Conflict, "another term") })
 	_, err := w.Apply(t.Context(), "admin/ana", apply(t, zones("a")))
 	wantKind(t, "conflicts without end", err, fault.Unavailable, "try again")
-	w.engine.setSpoil(func(store.Txn) (bool, error) { return false, errors.New("the disk") })
+
+	w.engine.setCommitHook(func(store.Txn) (bool, error) { return false, errors.New("the disk") })
 	_, err = w.Apply(t.Context(), "admin/ana", apply(t, zones("a")))
 	wantKind(t, "an engine that fails", err, fault.Internal, "the disk")
 }

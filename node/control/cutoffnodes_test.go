@@ -15,8 +15,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// gossipReport is the report of a node that has been running for an hour, and misses some peers in gossip.
-func (w *world) gossipReport(n *keyring.Node, missed ...*keyring.Node) *iapmeshv1.NodeReport {
+// gossipReport returns the report of a node that has been running for an hour and cannot see the given
+// peers in gossip.
+func (w *fixture) gossipReport(n *keyring.Node, missed ...*keyring.Node) *iapmeshv1.NodeReport {
 	began := state.Stamp(w.Now().Add(-time.Hour))
 	r := &iapmeshv1.NodeReport{StartedAt: began, Addresses: state.AddressesProto(n.Addresses),
 		AuditLogEnd: &iapmeshv1.AuditLogEnd{}, Features: n.Features}
@@ -27,7 +28,7 @@ func (w *world) gossipReport(n *keyring.Node, missed ...*keyring.Node) *iapmeshv
 	return r
 }
 
-func TestGossipTellsCutOffFromDown(t *testing.T) {
+func TestGossipDistinguishesCutOffNodeFromDownNode(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	w.clock.advance(time.Minute)
@@ -40,6 +41,7 @@ func TestGossipTellsCutOffFromDown(t *testing.T) {
 		nodes = append(nodes, &n)
 	}
 	silent, a, b, older := nodes[0], nodes[1], nodes[2], nodes[3]
+
 	beforeGaps := w.gossipReport(a)
 	beforeGaps.AuditLogEnd = nil
 	justStarted := w.gossipReport(a)
@@ -53,7 +55,7 @@ func TestGossipTellsCutOffFromDown(t *testing.T) {
 	for _, tc := range []struct {
 		name     string
 		silence  time.Duration
-		ofA, ofB *iapmeshv1.NodeReport // nil: it is silent too
+		ofA, ofB *iapmeshv1.NodeReport // reports of the peers a and b; nil if that peer is silent too
 		want     string
 	}{
 		{"its peers see it", 21 * time.Second, w.gossipReport(a), w.gossipReport(b), cutOff},
@@ -78,18 +80,18 @@ func TestGossipTellsCutOffFromDown(t *testing.T) {
 		must.Do(t, err)
 		i := slices.IndexFunc(status.Warnings, func(w *iapmeshv1.Warning) bool { return w.Subject == silent.ID })
 		if i < 0 {
-			t.Fatalf("%s: no warning in %v", tc.name, status.Warnings)
+			t.Fatalf("%s: no warning about the silent node in %v", tc.name, status.Warnings)
 		}
 		if got := status.Warnings[i]; !strings.Contains(got.Text, tc.want) || got.CutOff != (tc.want == cutOff) ||
 			got.Kind != iapmeshv1.WarningKind_WARNING_KIND_NODE_DOWN || got.Code != "node_down" {
-			t.Errorf("%s: got %v, want %q", tc.name, got, tc.want)
+			t.Errorf("%s: warning = %v, want a node_down warning containing %q", tc.name, got, tc.want)
 		}
 	}
 }
 
-// settledGossipWarnings returns the gossip warnings of a mesh that has only these nodes, after they have
-// reported for half a minute. A node for which report returns nil is silent in that second.
-func (w *world) settledGossipWarnings(
+// settledGossipWarnings lets the given nodes report for half a minute, as if they were the whole mesh, and
+// returns all gossip warnings from that time. A node is silent whenever report returns nil for it.
+func (w *fixture) settledGossipWarnings(
 	nodes []*keyring.Node, report func(n *keyring.Node, second int) *iapmeshv1.NodeReport,
 ) (all []*iapmeshv1.Warning) {
 	v, byID := *w.view(), map[string]*keyring.Node{}
@@ -114,7 +116,7 @@ func (w *world) settledGossipWarnings(
 	return all
 }
 
-func TestGossipWarningNamesTheNodeAtFault(t *testing.T) {
+func TestGossipWarningNamesIsolatedNodes(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	for name, tc := range map[string]struct {
@@ -145,7 +147,7 @@ func TestGossipWarningNamesTheNodeAtFault(t *testing.T) {
 			return w.gossipReport(n, isolated...)
 		})
 		if len(got) == 0 || !strings.Contains(got[len(got)-1].Text, tc.want) {
-			t.Errorf("%s: got %v, want %q", name, got, tc.want)
+			t.Errorf("%s: gossip warnings = %v, want the last to contain %q", name, got, tc.want)
 		}
 	}
 }
@@ -196,7 +198,7 @@ func TestDuplicateAddressWarnings(t *testing.T) {
 		})
 		if (len(got) == 0) != (tc.want == "") ||
 			len(got) > 0 && (got[0].Text != tc.want || got[0].Code != diag.WarnDuplicateAddress) {
-			t.Errorf("%s: got %v, want %q", name, got, tc.want)
+			t.Errorf("%s: warnings = %v, want %q (empty means none)", name, got, tc.want)
 		}
 	}
 }

@@ -14,8 +14,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// signedDenial is an administrator's word that something is refused, as it travels.
-func (w *world) signedDenial(
+// signedDenial returns the wire form of a denial signed with an administrator's key.
+func (w *fixture) signedDenial(
 	key ed25519.PrivateKey, kind keyring.DenialKind, value string, change func(*keyring.SignedDenial),
 ) []byte {
 	w.t.Helper()
@@ -34,52 +34,58 @@ func (w *world) signedDenial(
 
 func block(d *keyring.SignedDenial) { d.Block = true }
 
-func TestASignedDenialBecomesAnOrdinaryRevocationOnce(t *testing.T) {
+func TestSignedDenialIsCommittedOnceAsRevocation(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	secret := w.issue(nil)
 	px := w.joined(secret, "px", "eu-west")
 	unused := w.issue(nil)
+
 	ring := func() *keyring.Snapshot { return w.view().Keyring }
 	eve := w.signedDenial(w.admin, keyring.DenySubject, "okta/eve", block)
-	// That somebody keeps back.
-	kept := w.signedDenial(w.admin, keyring.DenySubject, "okta/eve",
+	// A second denial of the same user, which someone withholds until after the block is lifted.
+	withheld := w.signedDenial(w.admin, keyring.DenySubject, "okta/eve",
 		func(d *keyring.SignedDenial) { d.Block, d.Nonce[0] = true, 1 })
+
 	for _, raw := range [][]byte{
 		eve, w.signedDenial(w.admin, keyring.DenySession, "sid-1", nil),
 		w.signedDenial(w.admin, keyring.DenyNode, px.id(), nil),
 		w.signedDenial(w.admin, keyring.DenyKey, unused.ID(), nil),
 	} {
 		must.Do(t, w.Provision.CommitDenial(t.Context(), raw))
-		must.Do(t, w.Provision.CommitDenial(t.Context(), raw)) // every node that holds it hands it over
+		must.Do(t, w.Provision.CommitDenial(t.Context(), raw)) // every node that holds the denial submits it
 	}
+
 	if ring().Blocked("okta/eve") == nil || ring().Revocations[keyring.RevokeSession]["sid-1"] == nil ||
 		w.node(px).State != keyring.NodeRevoked || w.key(unused.ID()).State != keyring.KeyRevoked {
-		t.Error("not all of it is revoked")
+		t.Error("not all denials were applied, want the user blocked and the session, node and key revoked")
 	}
 	if records := w.auditLog.with(audit.KindRevocation, "value", "okta/eve"); len(records) != 1 ||
 		records[0].Actor.Subject != "admin/ana" || records[0].Detail["signed_at"] == "" {
-		t.Errorf("records of it: %+v", records)
+		t.Errorf("revocation records for okta/eve = %+v, want one by admin/ana with signed_at", records)
 	}
+
 	w.clock.advance(time.Minute)
-	must.Do(t, second(w.Provision.Lift(t.Context(), "admin/ana", keyring.RevokeSubject, "okta/eve")))
-	for _, raw := range [][]byte{eve, kept} {
+	must.Do(t, errOf2(w.Provision.Lift(t.Context(), "admin/ana", keyring.RevokeSubject, "okta/eve")))
+	for _, raw := range [][]byte{eve, withheld} {
 		must.Do(t, w.Provision.CommitDenial(t.Context(), raw))
 		if ring().Blocked("okta/eve") != nil {
-			t.Fatal("a denial from before the lift has blocked her anew")
+			t.Fatal("a denial signed before the lift blocked the user again, want it ignored")
 		}
 	}
+
 	w.clock.advance(2 * keyring.Skew)
 	must.Do(t, w.Provision.CommitDenial(t.Context(), w.signedDenial(w.admin, keyring.DenySubject, "okta/eve", block)))
 	if ring().Blocked("okta/eve") == nil {
-		t.Error("a denial from after the lift does not count")
+		t.Error("a denial signed after the lift did not block the user, want a block")
 	}
+
 	w.clock.advance(keyring.DenialLife + time.Hour)
-	w.eventually("lifts to be forgotten that no denial can be older than",
+	w.eventually("lifts older than any valid denial are forgotten",
 		func() bool { return len(ring().Lifted) == 0 })
 }
 
-func TestSignedDenialsThatDoNotCount(t *testing.T) {
+func TestInvalidSignedDenialsAreRejected(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	bobKey := newKey(t)
@@ -88,6 +94,7 @@ func TestSignedDenialsThatDoNotCount(t *testing.T) {
 	_, err = w.Provision.IssueAdmin(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.IssueAdminRequest{Name: "bob", Csr: csr})
 	must.Do(t, err)
+
 	viewer, operator := newKey(t), newKey(t)
 	for name, a := range map[string]struct {
 		key  ed25519.PrivateKey
@@ -100,6 +107,7 @@ func TestSignedDenialsThatDoNotCount(t *testing.T) {
 		must.Do(t, err)
 	}
 	must.Do(t, w.Provision.CommitDenial(t.Context(), w.signedDenial(operator, keyring.DenySession, "sid-op", nil)))
+
 	ana, bob := keyring.AdminID(public(w.admin)), keyring.AdminID(public(bobKey))
 	user := func(change func(*keyring.SignedDenial)) []byte {
 		return w.signedDenial(w.admin, keyring.DenySubject, "okta/eve", change)
@@ -142,9 +150,11 @@ func TestSignedDenialsThatDoNotCount(t *testing.T) {
 	} {
 		wantKind(t, name, w.Provision.CommitDenial(t.Context(), tc.raw), tc.kind, tc.says)
 	}
+
 	if w.view().Keyring.Revocations[keyring.RevokeSubject]["okta/eve"] != nil {
-		t.Error("one of them counted")
+		t.Error("a rejected denial revoked okta/eve, want no revocation")
 	}
+
 	late := w.signedDenial(bobKey, keyring.DenyAdmin, ana, nil)
 	must.Do(t, w.Provision.CommitDenial(t.Context(), w.signedDenial(w.admin, keyring.DenyAdmin, bob, nil)))
 	wantKind(t, "an administrator who is revoked", w.Provision.CommitDenial(t.Context(), late), fault.Denied, "revoked")

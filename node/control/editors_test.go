@@ -43,7 +43,8 @@ func outsideRoute(fields string) string {
   upstreams: [{url: "http://127.0.0.1:1"}], ` + fields + "}"
 }
 
-// settingsWith gives the editors' group a role, such as "viewers", or none.
+// settingsWith returns Settings that give the editors' group a console role, such as "viewers", or none if
+// role is empty.
 func settingsWith(role string) string {
 	roles := map[string]string{"": "owners: [sso/root]", "owners": "owners: [sso/platform]",
 		"viewers": "owners: [sso/root], viewers: [sso/platform]"}
@@ -53,12 +54,12 @@ func settingsWith(role string) string {
 
 // editorWorld is a leader with one session, whose group edits the zone "shop".
 type editorWorld struct {
-	*world
+	*fixture
 	api     v1.ConfigServiceServer
 	history v1.ConfigHistoryServiceServer
 
 	session     *v1.AdminSession
-	name        string // under which the session's changes are recorded
+	name        string // the name under which the session's changes are recorded
 	onAuthorize func() // runs after each check of the session
 
 	providerChecks int
@@ -67,7 +68,7 @@ type editorWorld struct {
 
 func startEditor(t *testing.T) *editorWorld {
 	t.Helper()
-	w := &editorWorld{world: newWorld(t), name: "sso/eve", onAuthorize: func() {}}
+	w := &editorWorld{fixture: newFixture(t), name: "sso/eve", onAuthorize: func() {}}
 
 	// Route.icon stands for a field of a later release. Its feature needs a name that views accept.
 	later := feature.Feature{Name: "console-port", Since: "9.0", Resources: []string{"Route.icon"}}
@@ -84,7 +85,7 @@ func startEditor(t *testing.T) *editorWorld {
 	w.Register(w, control.Local{})
 
 	w.ownerApplies(settingsWith(""), shopZone, outsideRoute(allowAll), ssoProvider)
-	must.Do(t, (&callWorld{world: w.world}).adminLogin(t.Context(), w.name))
+	must.Do(t, (&rpcFixture{fixture: w.fixture}).adminLogin(t.Context(), w.name))
 	for _, s := range w.view().AdminSessions() {
 		w.session = s
 	}
@@ -150,11 +151,11 @@ func (w *editorWorld) reads(req *v1.GetResourcesRequest) *v1.GetResourcesRespons
 	return must.Get(asEditor(w, v1.ConfigService_GetResources_FullMethodName, w.api.GetResources, req))
 }
 
-func (w *editorWorld) outOfBounds(err error, says string) {
+func (w *editorWorld) wantOutOfBounds(err error, says string) {
 	w.t.Helper()
 	wantKind(w.t, "the editor's change", err, fault.Denied, says)
 	if code := fault.CodeOf(err); code != diag.ErrorZoneBounds {
-		w.t.Errorf("got the code %q for %v", code, err)
+		w.t.Errorf("error code = %q for %v, want ErrorZoneBounds", code, err)
 	}
 }
 
@@ -166,36 +167,36 @@ func TestEditorWritesOnlyWithinBounds(t *testing.T) {
 	t.Parallel()
 	w := startEditor(t)
 	tagged := shopRoute("web", allowAll+", tags: {a: b}")
-	w.outOfBounds(second(w.previews(tagged)), "tags")
+	w.wantOutOfBounds(errOf2(w.previews(tagged)), "tags")
 
 	for _, role := range []string{"", "viewers"} {
 		w.ownerApplies(settingsWith(role))
 		must.Get(w.applies(shopRoute("web", allowAll)))
-		w.outOfBounds(second(w.applies(tagged)), "tags")
-		w.outOfBounds(second(w.applies(shopZone)), "only Routes")
-		w.outOfBounds(second(w.deletes("wiki")), "Route/wiki")
+		w.wantOutOfBounds(errOf2(w.applies(tagged)), "tags")
+		w.wantOutOfBounds(errOf2(w.applies(shopZone)), "only Routes")
+		w.wantOutOfBounds(errOf2(w.deletes("wiki")), "Route/wiki")
 
 		adopt := apply(t, outsideRoute(allowAll))
 		adopt.Owners = map[string]string{"Route/wiki": "mine"}
-		w.outOfBounds(second(w.send(adopt)), "Route/wiki")
+		w.wantOutOfBounds(errOf2(w.send(adopt)), "Route/wiki")
 		must.Get(w.deletes("shop.web"))
 	}
 
 	if resp := must.Get(w.previews(tagged)); !warnsWith(resp, diag.FindingZoneBounds) {
-		t.Errorf("a viewer's dry run lacks the violation: %q", resp.Warnings)
+		t.Errorf("a viewer's dry run has the warnings %q, want a finding about the zone's bounds", resp.Warnings)
 	}
 
 	w.ownerApplies("{kind: Zone, name: shop}")
-	wantKind(t, "a viewer without zones", second(w.applies(tagged)), fault.Denied, "requires the role owner")
+	wantKind(t, "a viewer without zones", errOf2(w.applies(tagged)), fault.Denied, "requires the role owner")
 	if resp := must.Get(w.previews(tagged)); warnsWith(resp, diag.FindingZoneBounds) {
-		t.Errorf("a viewer without zones is warned: %q", resp.Warnings)
+		t.Errorf("a viewer who edits no zone gets the warnings %q, want no finding about zone bounds", resp.Warnings)
 	}
 
 	w.ownerApplies(outsideRoute(allowAll + ", assertion: {groups: all}"))
 	for _, first := range []bool{true, false} {
 		got := strings.Join(w.ownerApplies(shopZone).Warnings, "\n")
 		if strings.Contains(got, "all in Route/wiki") != first {
-			t.Errorf("first delegation: %v; warnings: %s", first, got)
+			t.Errorf("first delegation = %v: warnings = %s; want the warning about Route/wiki only the first time", first, got)
 		}
 	}
 }
@@ -210,7 +211,8 @@ func TestOnlyUpgradedMeshIsWarnedAboutOldCLIs(t *testing.T) {
 		for _, first := range []bool{true, false} {
 			applied := must.Get(w.Apply(t.Context(), "admin/ana", apply(t, ssoProvider+"\n---\n"+shopZone)))
 			if got := strings.Join(applied.Warnings, "\n"); strings.Contains(got, "CLIs of release 0.5") != (old && first) {
-				t.Errorf("created with %q, first delegation: %v; warnings: %s", createdWith, first, got)
+				t.Errorf("mesh created with %q, first delegation = %v: warnings = %s; want the warning about old CLIs only for an old mesh's first delegation",
+					createdWith, first, got)
 			}
 		}
 	}
@@ -223,17 +225,17 @@ func TestEditorMetadataIsLimited(t *testing.T) {
 	for _, source := range []string{strings.Repeat("x", 1025), "a\nb"} {
 		req := apply(t, shopRoute("web", allowAll))
 		req.Resources[0].Source = source
-		wantKind(t, "source", second(w.send(req)), fault.Invalid, "source:")
+		wantKind(t, "source", errOf2(w.send(req)), fault.Invalid, "source:")
 	}
 
 	req := apply(t, shopRoute("web", allowAll))
 	req.Exports = map[string]string{"Route/shop.web": "1", "Route/other": "2"}
-	wantKind(t, "exports", second(w.send(req)), fault.Invalid, "exports:")
+	wantKind(t, "exports", errOf2(w.send(req)), fault.Invalid, "exports:")
 }
 
 // The session is checked on admission, in both decisions, and before the commit. The owner's change arrives
 // just after each of these checks in turn.
-func TestEditorLosesRightsInFlight(t *testing.T) {
+func TestEditorLosingRightsMidRequestIsRefused(t *testing.T) {
 	t.Parallel()
 	w := startEditor(t)
 	web := shopRoute("web", allowAll)
@@ -272,7 +274,7 @@ func TestEditorCannotStartUsingLaterFeature(t *testing.T) {
 	t.Parallel()
 	w := startEditor(t)
 	route := shopRoute("web", allowAll+", icon: S")
-	w.outOfBounds(second(w.applies(route)), "first use")
+	w.wantOutOfBounds(errOf2(w.applies(route)), "first use")
 
 	w.ownerApplies(outsideRoute(allowAll + ", icon: W"))
 	must.Get(w.applies(route))
@@ -287,11 +289,11 @@ func TestEditorCannotInterruptOutsideSessions(t *testing.T) {
 	// This session has no record of the groups that were looked up.
 	user := identity.Identity{Subject: "sso/many", GroupsAmong: set.GroupsDigest("sso")}
 	w.KnownUsers = func(context.Context) ([]identity.Identity, error) { return []identity.Identity{user}, nil }
-	w.outOfBounds(second(w.applies(route)), "route wiki")
+	w.wantOutOfBounds(errOf2(w.applies(route)), "route wiki")
 
 	user.GroupsAmong = set.GroupsAmong("sso", true, false, false)
 	if resp := must.Get(w.applies(route)); !warnsWith(resp, diag.FindingOtherRoutes) {
-		t.Errorf("no warning about the asserted groups: %q", resp.Warnings)
+		t.Errorf("warnings = %q, want a finding that other routes' asserted groups change", resp.Warnings)
 	}
 }
 
@@ -304,7 +306,7 @@ func TestEditorCannotBreakSelectorCoverage(t *testing.T) {
 	must.Get(w.Provision.Confirm(t.Context(), proxy.id()))
 
 	must.Get(w.applies(shopRoute("api", allowAll)))
-	w.outOfBounds(second(w.applies(shopRoute("web", allowAll))), "route selector")
+	w.wantOutOfBounds(errOf2(w.applies(shopRoute("web", allowAll))), "route selector")
 }
 
 func TestEditorCannotUseAuditReserve(t *testing.T) {
@@ -313,7 +315,7 @@ func TestEditorCannotUseAuditReserve(t *testing.T) {
 	must.Get(w.applies(shopRoute("web", allowAll)))
 
 	w.log.full.Store(true)
-	wantKind(t, "delete", second(w.deletes("shop.web")), fault.Exhausted, "audit record")
+	wantKind(t, "delete", errOf2(w.deletes("shop.web")), fault.Exhausted, "audit record")
 }
 
 func TestEditorSeesNoUsersKeysOrOutsideFindings(t *testing.T) {
@@ -332,7 +334,7 @@ func TestEditorSeesNoUsersKeysOrOutsideFindings(t *testing.T) {
 		resp := must.Get(w.send(req))
 		for _, text := range []string{"margaret@", "branch-key", "Route/wiki"} {
 			if strings.Contains(resp.String(), text) != (role == "viewers") {
-				t.Errorf("role %q, looking for %s: %q", role, text, resp.Warnings)
+				t.Errorf("role %q: want %s visible only to viewers, got the warnings %q", role, text, resp.Warnings)
 			}
 		}
 		if !warnsWith(resp, diag.FindingRoutePublic) {
@@ -341,7 +343,7 @@ func TestEditorSeesNoUsersKeysOrOutsideFindings(t *testing.T) {
 	}
 
 	if resp := must.Get(w.deletes("shop.old")); len(resp.Findings)+len(resp.Warnings) > 0 {
-		t.Errorf("the deletion reveals %q", resp.Warnings)
+		t.Errorf("the deletion reveals the warnings %q to an editor, want none", resp.Warnings)
 	}
 }
 
@@ -360,13 +362,13 @@ func TestEditorSeesNoRequestHeaderValues(t *testing.T) {
 				w.history.GetConfigChange, &v1.GetConfigChangeRequest{Revision: state.RevisionProto(last.Revision)})),
 		} {
 			if got := resp.String(); !strings.Contains(got, "X-Plain") || strings.Contains(got, "sesame") != (role != "") {
-				t.Errorf("role %q, %s: %s", role, name, got)
+				t.Errorf("role %q, %s: want the header's name always and its value only for viewers, got %s", role, name, got)
 			}
 		}
 	}
 
 	export := &v1.ApplyRequest{Resources: w.reads(&v1.GetResourcesRequest{}).Resources}
-	wantKind(t, "an owner applies the export", second(w.Apply(t.Context(), "admin/ana", export)), fault.Invalid,
+	wantKind(t, "an owner applies the export", errOf2(w.Apply(t.Context(), "admin/ana", export)), fault.Invalid,
 		"placeholder")
 }
 
@@ -378,28 +380,29 @@ func TestEditorServiceHasItsOwnHistory(t *testing.T) {
 	must.Get(w.applies(route))
 	w.ownerApplies(shopRoute("web", "allow: [{groups: [sso/sales]}]"))
 
-	// A Service that can write does not stand in for another Service, as a read-only one does.
+	// Unlike a read-only Service, a Service that can write is not treated as a stand-in for another Service.
 	for name, wrote := range map[string]bool{"service/shop-ci": true, "service/other-ci": false} {
 		w.name = name
 		resp, writers := must.Get(w.previews(route)), w.reads(&v1.GetResourcesRequest{WithWriters: true}).Writers
 		if warnsWith(resp, diag.FindingRevert) != wrote || slices.Contains(writers.AppliedByCaller, "Route/shop.web") != wrote {
-			t.Errorf("%s: warnings %q, applied %q", name, resp.Warnings, writers.AppliedByCaller)
+			t.Errorf("%s: warnings = %q, applied by caller = %q; want a revert warning and the route listed = %v",
+				name, resp.Warnings, writers.AppliedByCaller, wrote)
 		}
 	}
 }
 
-func TestEditorCannotMakeLeaderConnect(t *testing.T) {
+func TestEditorCannotMakeLeaderContactProvider(t *testing.T) {
 	t.Parallel()
 	w := startEditor(t)
 	provider := strings.Replace(ssoProvider, ":1", ":2", 1)
 	before := w.providerChecks
 
-	w.outOfBounds(second(w.previews(provider)), "only Routes")
+	w.wantOutOfBounds(errOf2(w.previews(provider)), "only Routes")
 	w.ownerApplies(settingsWith("viewers"))
 	must.Get(w.previews(provider))
 
 	if before != 1 || w.providerChecks != before {
-		t.Errorf("%d checks for the owner, and %d in all", before, w.providerChecks)
+		t.Errorf("provider checks = %d after the owner's change and %d in total, want 1 and 1", before, w.providerChecks)
 	}
 }
 
@@ -412,26 +415,26 @@ func TestEditorQuotaCountsSkippedDeletions(t *testing.T) {
 	must.Get(w.Apply(t.Context(), "admin/ana", req))
 
 	claims := map[string]string{"Route/shop.old": "b", "Route/wiki": "b"}
-	w.outOfBounds(second(w.send(&v1.ApplyRequest{Delete: []string{"Route/wiki"}, Owners: claims})), "Route/wiki")
+	w.wantOutOfBounds(errOf2(w.send(&v1.ApplyRequest{Delete: []string{"Route/wiki"}, Owners: claims})), "Route/wiki")
 
 	req = apply(t, shopRoute("new", allowAll))
 	req.Delete, req.Owners = []string{"Route/shop.old"}, claims
-	w.outOfBounds(second(w.send(req)), "max_routes")
+	w.wantOutOfBounds(errOf2(w.send(req)), "max_routes")
 
 	claims["Route/shop.old"] = "a"
 	must.Get(w.send(req))
 }
 
-func TestEditorCannotPublishNode(t *testing.T) {
+func TestEditorCannotRouteToMeshNode(t *testing.T) {
 	t.Parallel()
 	w := startEditor(t)
 	address := w.view().Keyring.TrustedNodes()[0].Addresses.Mesh
 	host, _, _ := strings.Cut(address, ":")
 	w.ownerApplies(strings.Replace(shopZone, "127.0.0.0/8", host, 1))
-	must.Get(w.Delete(t.Context(), "admin/ana", resource.Ref{Kind: "Route", Name: "wiki"})) // it has that address
+	must.Get(w.Delete(t.Context(), "admin/ana", resource.Ref{Kind: "Route", Name: "wiki"})) // this route uses the node's address
 
 	route := strings.Replace(shopRoute("web", allowAll), "127.0.0.1:2", address, 1)
-	w.outOfBounds(second(w.previews(route)), "mesh node")
+	w.wantOutOfBounds(errOf2(w.previews(route)), "mesh node")
 }
 
 func TestEditorsWaitForEachOtherButOwnersDoNot(t *testing.T) {
@@ -467,16 +470,17 @@ func TestEditorCannotAddSharedCaching(t *testing.T) {
 
 	got := w.ownerApplies(strings.Replace(shopZone, "public: true", "public: false", 1)).Warnings
 	if !strings.Contains(fmt.Sprint(got), "to anyone, although editors.public is false in Zone/shop") {
-		t.Errorf("the owner is not told about the stored route: %q", got)
+		t.Errorf("the owner's warnings = %q, want one that the stored route is cacheable although editors.public is false",
+			got)
 	}
 
 	must.Get(w.applies(shopRoute("web", cached+", title: Shop")))
 	must.Get(w.applies(shopRoute("web", allowAll+", response_headers: {Cache-Control: max-age=60}")))
-	w.outOfBounds(second(w.previews(shopRoute("web", cached))), "editors.public")
+	w.wantOutOfBounds(errOf2(w.previews(shopRoute("web", cached))), "editors.public")
 
 	undo := apply(t, shopRoute("web", cached))
 	undo.Via = confighistory.ViaUndo
-	w.outOfBounds(second(w.send(undo)), "editors.public")
+	w.wantOutOfBounds(errOf2(w.send(undo)), "editors.public")
 
 	w.ownerApplies(shopRoute("web", cached))
 }

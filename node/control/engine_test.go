@@ -16,23 +16,24 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func revokeUser(w *world, name string) error {
+func revokeUser(w *fixture, name string) error {
 	_, _, err := w.Provision.Revoke(w.t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_USER, Value: "okta/" + name})
 	return err
 }
 
-// everything is the whole state, in key order.
-func (w *world) everything() []store.Entry {
+// everything returns the whole state, in key order.
+func (w *fixture) everything() []store.Entry {
 	w.t.Helper()
 	_, entries, err := w.Restores.Save(w.t.Context(), "admin/ana", nil)
 	must.Do(w.t, err)
 	return entries
 }
 
-func TestTheStateThatMovesHasEveryAcknowledgedWrite(t *testing.T) {
+func TestMigratedStateHasEveryAcknowledgedWrite(t *testing.T) {
 	t.Parallel()
 	w := start(t)
+
 	var writers sync.WaitGroup
 	acknowledged := make([][]string, 4)
 	for i := range acknowledged {
@@ -41,7 +42,7 @@ func TestTheStateThatMovesHasEveryAcknowledgedWrite(t *testing.T) {
 				name := fmt.Sprintf("%d-%d", i, n)
 				if err := revokeUser(w, name); err != nil {
 					if !fault.Is(err, fault.Unavailable) {
-						t.Errorf("revoke while the mesh moves: %v", err)
+						t.Errorf("Revoke during the migration: got error %v, want nil or Unavailable", err)
 					}
 					return
 				}
@@ -49,7 +50,7 @@ func TestTheStateThatMovesHasEveryAcknowledgedWrite(t *testing.T) {
 			}
 		})
 	}
-	w.eventually("some writes", func() bool { return len(w.view().Keyring.Revocations["subject"]) > 20 })
+	w.eventually("more than 20 revocations are committed", func() bool { return len(w.view().Keyring.Revocations["subject"]) > 20 })
 
 	epoch, err := w.endWrites(false)
 	must.Do(t, err)
@@ -60,17 +61,18 @@ func TestTheStateThatMovesHasEveryAcknowledgedWrite(t *testing.T) {
 	writers.Wait()
 
 	if epoch != 2 {
-		t.Errorf("the mesh continues in epoch %d, want 2", epoch)
+		t.Errorf("EndWrites returned epoch %d, want 2", epoch)
 	}
 	for _, names := range acknowledged {
 		for _, name := range names {
 			if !last[state.RevocationPath("subject", "okta/"+name)] {
-				t.Errorf("the revocation of %s was acknowledged, and is not in the last state", name)
+				t.Errorf("the revocation of %s was acknowledged but is missing from the final state", name)
 			}
 		}
 	}
+
 	if again, err := w.endWrites(false); err != nil || again != epoch {
-		t.Errorf("ended twice: epoch %d, %v", again, err)
+		t.Errorf("second EndWrites = epoch %d, %v; want the same epoch", again, err)
 	}
 	if _, err := w.endWrites(true); err != nil {
 		t.Fatal(err)
@@ -78,53 +80,59 @@ func TestTheStateThatMovesHasEveryAcknowledgedWrite(t *testing.T) {
 	must.Do(t, revokeUser(w, "after-all"))
 }
 
-func TestACopyThatWasCutShortIsRepeated(t *testing.T) {
+func TestInterruptedStateCopyCanBeRepeated(t *testing.T) {
 	t.Parallel()
 	w := start(t)
-	for i := range 150 { // more than one commit takes
+	for i := range 150 { // more than fit in one commit
 		must.Do(t, revokeUser(w, fmt.Sprint(i)))
 	}
+
 	epoch, err := w.endWrites(false)
 	must.Do(t, err)
 	entries := w.everything()
-	target := &watched{Store: newEngine(w, "n-new")}
+
+	target := &hookedStore{Store: newEngine(w, "n-new")}
 	lead, stop := context.WithTimeout(t.Context(), patience)
 	defer stop()
 	_ = target.RunAsLeader(lead, func(ctx context.Context, _ store.Term) error {
 		defer stop()
 		commits := 0
-		target.setSpoil(func(store.Txn) (bool, error) {
+		target.setCommitHook(func(store.Txn) (bool, error) {
 			if commits++; commits == 2 {
 				return false, errors.New("the power fails")
 			}
 			return false, nil
 		})
+
 		if err := control.Fill(ctx, target, epoch, entries); err == nil {
-			t.Error("a copy without its second part was taken for whole")
+			t.Error("Fill succeeded although its second commit failed, want an error")
 		}
 		if _, err := target.Get(ctx, state.PathMesh); !fault.Is(err, fault.NotFound) {
-			t.Errorf("half a copy passes for a mesh: %v", err)
+			t.Errorf("reading the mesh record from a partial copy: got error %v, want NotFound", err)
 		}
-		target.setSpoil(nil)
+
+		target.setCommitHook(nil)
 		if _, err := target.Commit(ctx,
 			store.Txn{Puts: []store.Entry{{Key: "revocation/subject/old", Value: []byte("x")}}}); err != nil {
 			t.Error(err)
 		}
 		if err := control.Fill(ctx, target, epoch, entries); err != nil {
-			t.Errorf("repeat: %v", err)
+			t.Errorf("repeat Fill after the interruption: %v", err)
 		}
+
 		have, at, err := target.List(ctx, "")
 		if err != nil || len(have) != len(entries) || at.Epoch != epoch {
-			t.Errorf("%d records at %v, %v; want %d in epoch %d", len(have), at, err, len(entries), epoch)
+			t.Errorf("the copy has %d records at revision %v (error %v), want %d in epoch %d",
+				len(have), at, err, len(entries), epoch)
 		}
 		if err := control.Fill(ctx, target, epoch, entries); !fault.Is(err, fault.Conflict) {
-			t.Errorf("over a mesh: %v", err)
+			t.Errorf("Fill of a store that already has a mesh: got error %v, want Conflict", err)
 		}
 		return nil
 	})
 }
 
-func (w *world) endWrites(resume bool) (epoch uint64, err error) {
+func (w *fixture) endWrites(resume bool) (epoch uint64, err error) {
 	resp, err := w.EndWrites(txn.WithCaller(w.t.Context(), "admin/ana"), &iapmeshv1.EndWritesRequest{Resume: resume})
 	return resp.GetEpoch(), err
 }

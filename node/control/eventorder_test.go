@@ -10,7 +10,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestRevocationReplacesKeysThatAreDatedLater(t *testing.T) {
+func TestRevocationReplacesKeysWithFutureTimestamps(t *testing.T) {
 	t.Parallel()
 	for _, ahead := range []time.Duration{0, 30 * time.Second, 3 * time.Hour} {
 		t.Run(ahead.String(), func(t *testing.T) {
@@ -29,10 +29,10 @@ func TestRevocationReplacesKeysThatAreDatedLater(t *testing.T) {
 
 			w.revokeNode(j)
 			version := func() uint32 { return w.view().Keyring.Groups[keyring.GroupProxies].Version }
-			w.eventually("a new group key", func() bool { return version() > group.Version })
+			w.eventually("the proxies' group has a new key", func() bool { return version() > group.Version })
 			w.settled()
 			if version() != group.Version+1 {
-				t.Errorf("version %d after %d, want one rotation", version(), group.Version)
+				t.Errorf("group version = %d, was %d; want exactly one rotation", version(), group.Version)
 			}
 			if w.view().Keyring.SigningKeys[known].Verifies() {
 				t.Error("the assertion key that the node knew is still valid")
@@ -41,12 +41,12 @@ func TestRevocationReplacesKeysThatAreDatedLater(t *testing.T) {
 	}
 }
 
-// A key keeps the time of its first revocation, which is before the departure here.
+// A provisioning key keeps the time of its first revocation, which in this test is before the node leaves.
 func TestStrongerCascadeEndsGraceOfLaterDeparture(t *testing.T) {
 	t.Parallel()
-	for name, wait := range map[string]func(*world, *joiner){
-		"before the rotation": func(*world, *joiner) {},
-		"after the rotation":  (*world).outlastDeparture,
+	for name, wait := range map[string]func(*fixture, *joiner){
+		"before the rotation": func(*fixture, *joiner) {},
+		"after the rotation":  (*fixture).outlastDeparture,
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -60,7 +60,7 @@ func TestStrongerCascadeEndsGraceOfLaterDeparture(t *testing.T) {
 
 			w.revokeKey(key.ID(), iapmeshv1.Cascade_CASCADE_QUARANTINE)
 			w.awaitRemoval(thief)
-			w.eventually("the end of the grace", func() bool { return !w.hasEarlierSecrets() })
+			w.eventually("the earlier secrets are deleted, which ends the grace period", func() bool { return !w.hasEarlierSecrets() })
 		})
 	}
 }

@@ -21,7 +21,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// nextRelease pretends that zones, blocks and route selectors are new.
+// nextRelease returns the feature table of an imaginary release in which zones, blocks and route selectors
+// are new.
 func nextRelease() feature.Table {
 	return append(feature.All(),
 		feature.Feature{Name: "zones", Since: "99.0", Resources: []string{"Zone"}},
@@ -30,30 +31,31 @@ func nextRelease() feature.Table {
 }
 
 // startNext starts a mesh whose only node has the features of nextRelease.
-func startNext(t *testing.T) *world {
+func startNext(t *testing.T) *fixture {
 	t.Helper()
-	w := newWorld(t)
+	w := newFixture(t)
 	w.configure(func(c *control.Config) { c.Features = nextRelease() })
 	w.start().runs(w.firstNode, nextRelease().Names())
 	return w
 }
 
-// runs lets a node report its features, and waits until its record has them.
-func (w *world) runs(j *joiner, features []string) {
+// runs makes a node report the given features, and waits until its record has them.
+func (w *fixture) runs(j *joiner, features []string) {
 	w.t.Helper()
 	w.clock.advance(time.Second)
 	w.Reports.Set(j.id(), &iapmeshv1.NodeReport{Features: features, Revision: state.RevisionProto(w.view().Revision)})
-	w.eventually("the features in the record", func() bool { return slices.Equal(w.node(j).Features, features) })
+	w.eventually("the node's record has the reported features", func() bool { return slices.Equal(w.node(j).Features, features) })
 }
 
-func (w *world) wantOutdated(what string, err error, features string, nodes ...string) {
+func (w *fixture) wantOutdated(what string, err error, features string, nodes ...string) {
 	w.t.Helper()
 	wantKind(w.t, what, err, fault.Denied,
 		"uses "+features+", which these nodes lack: "+strings.Join(nodes, ", ")+".")
 }
 
-// wantInUse checks the features in use. Those that the previous release lacks must prevent the way back.
-func (w *world) wantInUse(want ...string) {
+// wantInUse checks the features in use. Those that the previous release lacks must be listed as downgrade
+// blockers.
+func (w *fixture) wantInUse(want ...string) {
 	w.t.Helper()
 	status, err := w.Status(w.t.Context())
 	must.Do(w.t, err)
@@ -61,29 +63,34 @@ func (w *world) wantInUse(want ...string) {
 	blockers := feature.Missing(want, feature.All().Of(c.PreviousRelease))
 	if !slices.Equal(feature.Missing(c.FeaturesInUse, gate), want) || c.PreviousRelease == "" ||
 		!slices.Equal(feature.Missing(c.DowngradeBlockers, gate), blockers) {
-		w.t.Errorf("status: %v, want %q in use, and the blockers %q", c, want, blockers)
+		w.t.Errorf("compatibility status = %v, want the features %q in use and the downgrade blockers %q",
+			c, want, blockers)
 	}
 }
 
-func TestAFeatureWaitsForEveryTrustedNode(t *testing.T) {
+func TestFeatureRequiresSupportOnEveryTrustedNode(t *testing.T) {
 	t.Parallel()
 	w, ctx := startNext(t), t.Context()
 	old, dead := w.joined(w.boot, "old", "eu-west"), w.joined(w.boot, "dead", "us-east")
+
 	for _, dryRun := range []bool{true, false} {
 		req := apply(t, zones("a"))
 		req.DryRun = dryRun
 		_, err := w.Apply(ctx, "admin/ana", req)
 		w.wantOutdated("a new kind", err, "feature zones", "old", "dead")
 	}
+
 	block := &iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_USER, Value: "okta/ana", Block: true}
 	_, _, err := w.Provision.Revoke(ctx, "admin/ana", block)
 	w.wantOutdated("a new field of a record", err, "feature blocks", "old", "dead")
+
 	if _, err := w.engine.Get(ctx, state.PathFormat); w.blobs() > 0 || !fault.Is(err, fault.NotFound) {
-		t.Fatalf("a refused change has left %d blobs, or meta/format (%v)", w.blobs(), err)
+		t.Fatalf("the rejected changes left %d blobs, and reading meta/format gave %v; want 0 blobs and NotFound",
+			w.blobs(), err)
 	}
 	w.wantInUse()
 
-	// What uses no feature goes on.
+	// Changes that use no new feature still work.
 	block.Block = false
 	_, _, err = w.Provision.Revoke(ctx, "admin/ana", block)
 	must.Do(t, err)
@@ -91,7 +98,7 @@ func TestAFeatureWaitsForEveryTrustedNode(t *testing.T) {
 	must.Do(t, err)
 
 	w.runs(old, nextRelease().Names())
-	w.runs(old, nil) // it went back
+	w.runs(old, nil) // the node is downgraded again
 	_, err = w.Apply(ctx, "admin/ana", apply(t, zones("a")))
 	w.wantOutdated("after a downgrade", err, "feature zones", "old")
 
@@ -99,16 +106,16 @@ func TestAFeatureWaitsForEveryTrustedNode(t *testing.T) {
 	_, err = w.Apply(ctx, "admin/ana", apply(t, zones("a")))
 	must.Do(t, err)
 	if diff := cmp.Diff([]string{feature.Gate, "zones"}, w.view().FeaturesInUse()); diff != "" {
-		t.Errorf("in use (-want +got):\n%s", diff)
+		t.Errorf("features in use mismatch (-want +got):\n%s", diff)
 	}
 	w.wantInUse("zones")
 }
 
-func TestAnOwnerEnablesTheAuditStore(t *testing.T) {
+func TestOwnerCanEnableAuditStoreFeature(t *testing.T) {
 	t.Parallel()
 	w, ctx := startNext(t), txn.WithCaller(t.Context(), "admin/ana")
 	if role := control.RoleOf(iapmeshv1.FeatureService_EnableFeature_FullMethodName); role != keyring.Owner {
-		t.Errorf("it needs the role %s", role)
+		t.Errorf("EnableFeature requires the role %s, want owner", role)
 	}
 	enable := func(name string) (*iapmeshv1.EnableFeatureResponse, error) {
 		return w.Provision.EnableFeature(ctx, &iapmeshv1.EnableFeatureRequest{Name: name, Reason: "search"})
@@ -118,12 +125,13 @@ func TestAnOwnerEnablesTheAuditStore(t *testing.T) {
 		status, err := w.Status(ctx)
 		must.Do(t, err)
 		if got := status.Compatibility.FeaturesToEnable; !slices.Equal(got, want) {
-			t.Errorf("status suggests %q, want %q", got, want)
+			t.Errorf("FeaturesToEnable = %q, want %q", got, want)
 		}
 	}
+
 	old := w.joined(w.boot, "old", "eu-west")
-	w.wantOutdated("beside a node of 0.2", second(enable(feature.AuditStore)), "feature audit-store", "old")
-	wantKind(t, "a feature of a resource", second(enable("zones")), fault.Invalid, "expected audit-store")
+	w.wantOutdated("beside a node of 0.2", errOf2(enable(feature.AuditStore)), "feature audit-store", "old")
+	wantKind(t, "a feature of a resource", errOf2(enable("zones")), fault.Invalid, "expected audit-store")
 	wantSuggested()
 	w.wantInUse()
 
@@ -132,23 +140,24 @@ func TestAnOwnerEnablesTheAuditStore(t *testing.T) {
 	before := w.saved()
 	for _, first := range []bool{true, false} {
 		if resp, err := enable(feature.AuditStore); err != nil || resp.Changed != first {
-			t.Fatalf("the first time: %t; got %v, %v", first, resp, err)
+			t.Fatalf("EnableFeature (first call = %t) = %v, %v; want Changed only on the first call", first, resp, err)
 		}
 	}
+
 	if r := w.auditLog.with(audit.KindAdmin, "action", "feature.enable"); len(r) != 1 ||
 		r[0].Actor.Subject != "admin/ana" || r[0].Detail["feature"] != feature.AuditStore {
-		t.Errorf("records: %v", r)
+		t.Errorf("feature.enable records = %v, want one by admin/ana for audit-store", r)
 	}
 	wantSuggested(feature.Missing(feature.All().Explicit(), []string{feature.AuditStore})...)
 	w.wantInUse(feature.AuditStore)
 
-	// Aggregators have converted their logs, so a restore must not let 0.2 in again.
+	// Aggregators have converted their logs, so a restore must not allow nodes of release 0.2 again.
 	_, _, err := w.Restores.Restore(ctx, "admin/ana", w.signed(before))
 	must.Do(t, err)
 	w.wantInUse(feature.AuditStore)
 }
 
-func TestANodeWithoutAFeatureInUseStaysOut(t *testing.T) {
+func TestNodeLackingUsedFeatureIsRejectedOrQuarantined(t *testing.T) {
 	t.Parallel()
 	w, ctx := startNext(t), t.Context()
 	proxy := newJoiner(t, w.boot, "px", "eu-west")
@@ -159,85 +168,92 @@ func TestANodeWithoutAFeatureInUseStaysOut(t *testing.T) {
 	must.Do(t, err)
 
 	_, err = w.Provision.Join(ctx, newJoiner(t, w.boot, "old", "eu-west").attempt())
-	// After Denied, a node of 0.3 tells its user to ask for another key.
+	// The error must not be Denied, because a node of release 0.3 would then tell its user to ask for another
+	// key.
 	wantKind(t, "a join", err, fault.Conflict, "the mesh uses feature zones, which this node lacks")
 
-	// It returns with 0.2, which acknowledges what it cannot read.
+	// The proxy restarts with release 0.2, which acknowledges revisions that it cannot read.
 	w.clock.advance(time.Second)
 	process := w.process(proxy)
 	process.in <- &iapmeshv1.ReportRequest{Report: &iapmeshv1.NodeReport{Revision: state.RevisionProto(applied.Revision)}}
-	wantKind(t, "its report", process.heard(), fault.Denied, "feature zones")
+	wantKind(t, "its report", process.awaitResponse(), fault.Denied, "feature zones")
 	if report, _ := w.Reports.Get(proxy.id()); report.GetRevision() != nil {
-		t.Errorf("its acknowledgement of %v counts", report.GetRevision())
+		t.Errorf("the downgraded node's acknowledgement of %v was accepted, want it ignored", report.GetRevision())
 	}
-	w.eventually("the quarantine", func() bool { return w.node(proxy).State == keyring.NodeQuarantined })
+	w.eventually("the downgraded node is quarantined", func() bool { return w.node(proxy).State == keyring.NodeQuarantined })
 	if warnings := w.Warnings(ctx, w.view()); !slices.ContainsFunc(warnings, func(a *iapmeshv1.Warning) bool {
 		return strings.Contains(a.Text, "node px is quarantined and lacks feature zones")
 	}) {
-		t.Errorf("warnings: %v", warnings)
+		t.Errorf("warnings = %v, want one that px is quarantined and lacks the feature zones", warnings)
 	}
 
-	// Its report of before the upgrade does not undo the release.
+	// The node's report from before its upgrade must not undo its release from quarantine.
 	w.clock.advance(time.Second)
 	_, err = w.Provision.ReleaseNode(ctx, &iapmeshv1.ReleaseNodeRequest{Node: "px"})
 	must.Do(t, err)
 	w.settled()
 	_, err = w.Apply(ctx, "admin/ana", apply(t, zones("b")))
 	w.wantOutdated("before it has reported again", err, "feature zones", "px")
+
 	w.runs(proxy, nextRelease().Names())
 	if n := w.node(proxy); n.State != keyring.NodeActive {
-		t.Errorf("after its upgrade, the node is %s", n.State)
+		t.Errorf("node state after its upgrade = %s, want active", n.State)
 	}
 }
 
-func TestWhatUsesAFeatureCanAlwaysBeRevoked(t *testing.T) {
+func TestKeyThatUsesFeatureCanAlwaysBeRevoked(t *testing.T) {
 	t.Parallel()
 	w := startNext(t)
 	key := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.RouteSelector = "shop" })
 	lacking := *w.node(w.firstNode)
 	lacking.ID, lacking.Name, lacking.Roles, lacking.Features = "n-lacking", "lacking", nil, nil
 	w.write(state.PutNode(&lacking))
+
 	_, _, _, err := w.Provision.RevokeKey(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeKeyRequest{Key: key.ID(), Cascade: iapmeshv1.Cascade_CASCADE_KEEP})
 	must.Do(t, err)
 }
 
-func TestANodeThatChangesItsFeaturesCausesFewCommits(t *testing.T) {
+func TestFlappingFeatureReportsCauseFewCommits(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	liar := w.joined(w.boot, "liar", "eu-west")
+
 	var features []string
 	for _, name := range strings.Fields("a b c d e f g h") {
 		features = append(features, name)
 		w.Reports.Set(liar.id(), &iapmeshv1.NodeReport{Features: slices.Clone(features)})
 		w.settled()
 	}
+
 	if got := w.node(liar).Features; len(got) != 5 {
-		t.Errorf("the record has followed it to %q", got)
+		t.Errorf("features in the node's record = %q, want only the first 5 changes written", got)
 	}
 }
 
-func TestALeaderWithoutAFeatureInUseWritesNothing(t *testing.T) {
+func TestLeaderLackingUsedFeatureRefusesWritesAndStepsDown(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	w.write(state.PutFormat([]string{feature.Gate, "planets"}))
+
 	_, err := w.Update(t.Context(), "change", func(*txn.Tx) error { return errors.New("it has decided") })
 	if !fault.Is(err, fault.Unavailable) {
-		t.Errorf("a change: %v", err)
+		t.Errorf("Update on a leader that lacks a feature in use: got error %v, want Unavailable", err)
 	}
-	w.eventually("the end of its term", func() bool { term, _ := w.Leading(); return term == 0 })
+	w.eventually("the leader has stepped down", func() bool { term, _ := w.Leading(); return term == 0 })
 }
 
-func TestALeaderKeepsFieldsThatItDoesNotKnow(t *testing.T) {
+func TestLeaderPreservesUnknownFields(t *testing.T) {
 	t.Parallel()
 	w, field99 := start(t), []byte{0x98, 0x06, 1}
 	key := state.PutKey(w.key(w.boot.ID()))
 	key.Value = append(key.Value, field99...)
 	w.write(key)
+
 	w.joined(w.boot, "px", "eu-west")
 	stored, err := w.engine.Get(t.Context(), key.Key)
 	must.Do(t, err)
 	if bytes.Equal(stored.Value, key.Value) || !bytes.HasSuffix(stored.Value, field99) {
-		t.Errorf("the key after a join with it: %x", stored.Value)
+		t.Errorf("stored key after a join = %x, want it updated with the unknown field 99 preserved", stored.Value)
 	}
 }

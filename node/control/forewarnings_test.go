@@ -20,7 +20,7 @@ import (
 )
 
 // warningsOfKind returns the texts of a view's warnings of one kind.
-func (w *world) warningsOfKind(v *state.View, kind iapmeshv1.WarningKind) (texts string) {
+func (w *fixture) warningsOfKind(v *state.View, kind iapmeshv1.WarningKind) (texts string) {
 	for _, warning := range w.Warnings(w.t.Context(), v) {
 		if warning.Kind == kind {
 			texts += warning.Text + "\n"
@@ -29,7 +29,7 @@ func (w *world) warningsOfKind(v *state.View, kind iapmeshv1.WarningKind) (texts
 	return texts
 }
 
-func (w *world) awaitWarningOfKind(kind iapmeshv1.WarningKind, want string) {
+func (w *fixture) awaitWarningOfKind(kind iapmeshv1.WarningKind, want string) {
 	w.t.Helper()
 	w.eventually(kind.String()+" says: "+want, func() bool {
 		got := w.warningsOfKind(w.view(), kind)
@@ -37,17 +37,19 @@ func (w *world) awaitWarningOfKind(kind iapmeshv1.WarningKind, want string) {
 	})
 }
 
-func TestWarningsBeforeAKeyOrAProfileEnds(t *testing.T) {
+func TestStatusWarnsBeforeKeyOrOwnerProfileExpires(t *testing.T) {
 	t.Parallel()
 	const joinKey, owner = iapmeshv1.WarningKind_WARNING_KIND_JOIN_KEY, iapmeshv1.WarningKind_WARNING_KIND_OWNER_PROFILE
 	w := start(t)
 	key := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.Ttl, r.MaxUses = durationpb.New(4*time.Hour), proto.Uint32(0) })
 	w.joined(key, "px-1", "eu-west")
 	w.awaitWarningOfKind(joinKey, "")
+
 	w.clock.advance(3*time.Hour + time.Minute)
 	w.awaitWarningOfKind(joinKey, "expires at")
 	w.clock.advance(2 * time.Hour)
 	w.awaitWarningOfKind(joinKey, "expired at")
+
 	_, _, _, err := w.Provision.RotateKey(t.Context(), "admin/ana",
 		&iapmeshv1.RotateKeyRequest{Key: key.ID(), SuccessorPublicKey: public(newKey(t))})
 	must.Do(t, err)
@@ -62,35 +64,39 @@ func TestWarningsBeforeAKeyOrAProfileEnds(t *testing.T) {
 	}
 	ending, renewed := w.warningsOfKind(withOwner(time.Hour), owner), w.warningsOfKind(withOwner(keyring.AdminLife), owner)
 	if !strings.Contains(ending, "the profile of owner ana expires at") || renewed != "" {
-		t.Errorf("%q, and after a renewal %q", ending, renewed)
+		t.Errorf("warnings for an expiring owner profile = %q and for a renewed one = %q, want an expiry warning and none",
+			ending, renewed)
 	}
 }
 
-func TestASilentNodeIsCountedDown(t *testing.T) {
+func TestSilentNodeWarningCountsDownToRemoval(t *testing.T) {
 	t.Parallel()
 	const silent, day = iapmeshv1.WarningKind_WARNING_KIND_NODE_SILENT, 24 * time.Hour
 	w := start(t)
 	away := w.joined(w.issue(nil), "plant-1", "plant")
 	w.awaitWarningOfKind(silent, "")
+
 	w.clock.advance(keyring.ExpireAfter)
 	w.awaitWarningOfKind(silent, "node plant-1 in plant is not reporting")
 	w.clock.advance(2*day + day/2)
 	w.awaitWarningOfKind(silent, "node plant-1 in plant is not reporting and will be considered gone in 3 days")
-	must.Do(t, second(w.Provision.Renew(t.Context(), away.id(), away.body.Csr)))
-	w.eventually("no warning of it", func() bool {
+
+	must.Do(t, errOf2(w.Provision.Renew(t.Context(), away.id(), away.body.Csr)))
+	w.eventually("the warning about plant-1 is gone", func() bool {
 		return !strings.Contains(w.warningsOfKind(w.view(), silent), "plant-1")
 	})
 }
 
-func TestWhichGapsInGossipAreWarnings(t *testing.T) {
+func TestOnlyUnexpectedGossipGapsCauseWarnings(t *testing.T) {
 	t.Parallel()
 	const gossip = iapmeshv1.WarningKind_WARNING_KIND_GOSSIP
 	type change func(a, b *keyring.Node, ofA, ofB *iapmeshv1.NodeReport)
 	control := []keyring.Role{keyring.RoleControl}
 	w := start(t)
+
 	for name, tc := range map[string]struct {
 		change change
-		silent bool // b
+		silent bool // node b sends no reports
 		want   string
 	}{
 		"a closed port": {want: "in region eu, gossip from a does not reach b"},
@@ -123,6 +129,7 @@ func TestWhichGapsInGossipAreWarnings(t *testing.T) {
 		if tc.change != nil {
 			tc.change(a, b, ofA, ofB)
 		}
+
 		v := *w.view()
 		v.Keyring = keyring.NewSnapshot(v.Revision, keyring.Contents{Nodes: map[string]*keyring.Node{a.ID: a, b.ID: b}})
 		report := func() string {
@@ -133,6 +140,7 @@ func TestWhichGapsInGossipAreWarnings(t *testing.T) {
 			}
 			return w.warningsOfKind(&v, gossip)
 		}
+
 		for range 5 {
 			report()
 		}
@@ -143,12 +151,13 @@ func TestWhichGapsInGossipAreWarnings(t *testing.T) {
 	}
 }
 
-func TestReviewRepeatsTheWarningsOfApply(t *testing.T) {
+func TestReviewRepeatsApplyWarnings(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	w.KnownUsers = func(context.Context) ([]identity.Identity, error) {
 		return []identity.Identity{{Subject: "okta/1", Groups: []string{"okta/finance"}}}, nil
 	}
+
 	applied, err := w.Apply(t.Context(), "admin/ana", apply(t, provider+`
 ---
 {kind: Route, name: shut, hosts: [a.example.com], answer: {status: 200}, allow: [{groups: [okta/finance]}]}
@@ -157,13 +166,15 @@ func TestReviewRepeatsTheWarningsOfApply(t *testing.T) {
  allow: [{groups: [okta/finanse]}]}`))
 	must.Do(t, err)
 	w.eventually("the routes are in force", func() bool { return w.view().Config.Route("typo") != nil })
+
 	again, unchecked := w.Review(t.Context(), w.view())
 	if diff := cmp.Diff(applied.Warnings, again); diff != "" || len(unchecked) > 0 {
-		t.Errorf("not checked: %q\n%s", unchecked, diff)
+		t.Errorf("Review left %q unchecked, want nothing; warnings mismatch (-apply +review):\n%s", unchecked, diff)
 	}
+
 	for _, want := range []string{"has no identity_providers", `did you mean "okta/finance"`, "there is no secret"} {
 		if !slices.ContainsFunc(again, func(text string) bool { return strings.Contains(text, want) }) {
-			t.Errorf("%q is not in %q", want, again)
+			t.Errorf("no warning contains %q; Review returned %q", want, again)
 		}
 	}
 }

@@ -23,19 +23,19 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// churn is a mesh whose proxies come and go.
+// churn is a fixture for a mesh in which proxies keep joining and leaving.
 type churn struct {
-	*world
+	*fixture
 	secret keyring.ProvisioningSecret
 	count  int
 }
 
 func startChurn(t testing.TB) *churn {
 	t.Helper()
-	w := newWorld(t)
+	w := newFixture(t)
 	w.configure(func(c *control.Config) { c.Features = feature.All() })
 	w.start().runs(w.firstNode, feature.All().Names())
-	c := &churn{world: w}
+	c := &churn{fixture: w}
 	c.newKey()
 	return c
 }
@@ -45,41 +45,41 @@ func (c *churn) newKey() { c.secret = c.issue(nil) }
 func (c *churn) enable(features ...string) {
 	c.t.Helper()
 	for _, name := range features {
-		must.Do(c.t, second(c.Provision.EnableFeature(txn.WithCaller(c.t.Context(), "admin/ana"),
+		must.Do(c.t, errOf2(c.Provision.EnableFeature(txn.WithCaller(c.t.Context(), "admin/ana"),
 			&iapmeshv1.EnableFeatureRequest{Name: name})))
 	}
 }
 
-// enrol lets a proxy join that has not confirmed yet.
+// enrol joins a proxy without confirming the join.
 func (c *churn) enrol(region string) *joiner {
 	c.t.Helper()
 	c.count++
-	c.clock.advance(time.Millisecond) // so that the joins have an order
+	c.clock.advance(time.Millisecond) // give the joins distinct timestamps
 	j := newJoiner(c.t, c.secret, fmt.Sprintf("px-%06d", c.count), region)
 	j.body.Features = feature.All().Names()
-	must.Do(c.t, second(c.Provision.Join(c.t.Context(), j.attempt())))
+	must.Do(c.t, errOf2(c.Provision.Join(c.t.Context(), j.attempt())))
 	return j
 }
 
 func (c *churn) proxy(region string) *joiner {
 	c.t.Helper()
 	j := c.enrol(region)
-	must.Do(c.t, second(c.Provision.Confirm(c.t.Context(), j.id())))
+	must.Do(c.t, errOf2(c.Provision.Confirm(c.t.Context(), j.id())))
 	return j
 }
 
 func (c *churn) leave(j *joiner) *joiner {
 	c.t.Helper()
-	must.Do(c.t, second(c.Provision.Leave(c.t.Context(), j.id())))
+	must.Do(c.t, errOf2(c.Provision.Leave(c.t.Context(), j.id())))
 	return j
 }
 
-// passUntil lets hours go by until something has come about.
+// passUntil advances the clock in steps of six hours until ok returns true, for at most 10 days.
 func (c *churn) passUntil(what string, ok func() bool) {
 	c.t.Helper()
 	for days := 0; !ok(); days++ {
 		if days == 10 {
-			c.t.Fatalf("after %d days: no %s", days, what)
+			c.t.Fatalf("gave up after %d days of waiting for: %s", days, what)
 		}
 		for range 4 {
 			c.pass(6 * time.Hour)
@@ -95,27 +95,28 @@ func (c *churn) awaitFormer(nodes ...*joiner) {
 	})
 }
 
-// wantOnly checks that a node has one record, at this path.
+// wantOnly checks that a node has exactly one record, at the given path, and that it is in the given state.
 func (c *churn) wantOnly(j *joiner, path func(string) string, want keyring.NodeState) {
 	c.t.Helper()
 	c.written(path(j.id()))
 	if _, err := c.engine.Get(c.t.Context(), state.ReplacedBy(path(j.id()))); !fault.Is(err, fault.NotFound) {
-		c.t.Errorf("%s has a second record (%v)", j.body.Name, err)
+		c.t.Errorf("node %s also has a record at its other path (error %v), want NotFound", j.body.Name, err)
 	}
 	if got := c.view().Keyring.Node(j.id()).State; got != want {
-		c.t.Errorf("%s is %s, want %s", j.body.Name, got, want)
+		c.t.Errorf("state of node %s = %s, want %s", j.body.Name, got, want)
 	}
 }
 
-// ofProxies returns the records that any proxy may get, with the secrets of all recipient groups.
-func (c *churn) ofProxies() []store.Entry {
+// proxyVisibleEntries returns all records that any proxy may receive, including the secrets of all
+// recipient groups.
+func (c *churn) proxyVisibleEntries() []store.Entry {
 	return slices.DeleteFunc(c.entries(), func(e store.Entry) bool {
 		return strings.HasPrefix(e.Key, state.PrefixFormer) || strings.HasPrefix(e.Key, state.PrefixAuditPending)
 	})
 }
 
-// answers are those of the API that speak of nodes that have left.
-func (c *churn) answers(j *joiner) []proto.Message {
+// apiResponses collects the API results that mention departed nodes.
+func (c *churn) apiResponses(j *joiner) []proto.Message {
 	c.t.Helper()
 	ctx := c.t.Context()
 	nodes, err := c.Provision.ListNodes(ctx, &iapmeshv1.ListNodesRequest{})
@@ -127,6 +128,7 @@ func (c *churn) answers(j *joiner) []proto.Message {
 	_, blast, err := c.Provision.PreviewKeyRevocation(ctx, "admin/ana",
 		&iapmeshv1.RevokeKeyRequest{Key: c.secret.ID(), Cascade: iapmeshv1.Cascade_CASCADE_KILL})
 	must.Do(c.t, err)
+
 	out := []proto.Message{one}
 	for _, n := range nodes.Nodes {
 		out = append(out, n.Node)
@@ -146,7 +148,7 @@ func (c *churn) answers(j *joiner) []proto.Message {
 	return out
 }
 
-func TestFormerNodesLeaveTheProxiesAndStayInTheAPI(t *testing.T) {
+func TestFormerNodesAreHiddenFromProxiesButStayInAPI(t *testing.T) {
 	t.Parallel()
 	c := startChurn(t)
 	c.proxy("us")
@@ -156,8 +158,8 @@ func TestFormerNodesLeaveTheProxiesAndStayInTheAPI(t *testing.T) {
 	})
 	c.pass(2 * keyring.FormerAfter)
 	c.settled()
-	c.wantOnly(gone, state.NodePath, keyring.NodeLeft) // without the feature
-	before, regions := c.answers(gone), c.view().Keyring.Regions()
+	c.wantOnly(gone, state.NodePath, keyring.NodeLeft) // the record stays in place while the feature is off
+	before, regions := c.apiResponses(gone), c.view().Keyring.Regions()
 
 	c.enable(feature.FormerNodes)
 	c.settled()
@@ -165,87 +167,93 @@ func TestFormerNodesLeaveTheProxiesAndStayInTheAPI(t *testing.T) {
 	c.wantOnly(unconfirmed, state.FormerPath, keyring.NodeLeft)
 	c.wantOnly(last, state.NodePath, keyring.NodeLeft)
 	if got := c.view().Keyring.Regions(); !slices.Equal(got, regions) {
-		t.Errorf("the regions are %q, and were %q", got, regions)
+		t.Errorf("regions = %q, want them unchanged: %q", got, regions)
 	}
-	for _, e := range c.ofProxies() {
+
+	for _, e := range c.proxyVisibleEntries() {
 		for _, j := range []*joiner{gone, unconfirmed} {
 			if strings.Contains(e.Key+string(e.Value), j.id()) {
-				t.Errorf("a proxy gets %s, which names %s", e.Key, j.body.Name)
+				t.Errorf("proxies receive the record %s, which names the former node %s; want no mention of it",
+					e.Key, j.body.Name)
 			}
 		}
 	}
-	if diff := cmp.Diff(before, c.answers(gone), protocmp.Transform()); diff != "" {
-		t.Errorf("the API says something else (-before +after):\n%s", diff)
+
+	if diff := cmp.Diff(before, c.apiResponses(gone), protocmp.Transform()); diff != "" {
+		t.Errorf("API results changed when the nodes became former nodes (-before +after):\n%s", diff)
 	}
 	if _, err := c.Provision.Join(t.Context(), gone.attempt()); err == nil {
-		t.Error("a former node has joined again with its keys")
+		t.Error("a former node joined again with its old keys, want an error")
 	}
-	must.Do(t, second(c.Provision.RemoveNode(t.Context(), &iapmeshv1.RemoveNodeRequest{Node: gone.body.Name})))
+	must.Do(t, errOf2(c.Provision.RemoveNode(t.Context(), &iapmeshv1.RemoveNodeRequest{Node: gone.body.Name})))
 	c.wantOnly(gone, state.FormerPath, keyring.NodeLeft)
 }
 
-func TestAFormerNodeThatMayStillServeStaysUnconfirmed(t *testing.T) {
+func TestFormerNodeThatMayStillServeStaysUnconfirmed(t *testing.T) {
 	t.Parallel()
 	c := startChurn(t)
 	c.enable(feature.FormerNodes)
 	c.proxy("us")
 	gone := c.proxy("us")
 	c.allNodesReport()
+
 	left := *c.node(c.leave(gone))
 	left.Reason, left.UnconfirmedUntil = keyring.ReasonLeaveAfter, c.clock.now().Add(keyring.LeftAfter)
 	c.write(state.PutNode(&left))
+
 	for _, change := range []func(){func() {}, func() { c.awaitFormer(gone) }, func() { c.newKey(); c.proxy("us") }} {
 		change()
 		if got := c.unconfirmed(c.view().Revision); !slices.Equal(got, []string{gone.body.Name}) {
-			t.Errorf("%q are unconfirmed", got)
+			t.Errorf("unconfirmed nodes = %q, want only the departed proxy", got)
 		}
 	}
+
 	c.settled()
 	if _, kept := c.Reports.Get(gone.id()); kept {
-		t.Error("the leader keeps its last report")
+		t.Error("the leader still has the former node's last report, want it dropped")
 	}
 }
 
-func TestAFormerNodeIsRevoked(t *testing.T) {
+func TestFormerNodeCanBeRevoked(t *testing.T) {
 	t.Parallel()
 	c, ctx := startChurn(t), t.Context()
 	c.enable(feature.FormerNodes)
 	running := c.proxy("us")
 	var gone []*joiner
-	for range 23 { // more than one commit of a cascade takes
+	for range 23 { // more than fit in one commit of a cascade
 		gone = append(gone, c.leave(c.proxy("us")))
 	}
 	c.awaitFormer(gone...)
 
 	earlier := c.entries()
-	must.Do(t, third(c.Provision.Revoke(ctx, "admin/ana",
+	must.Do(t, errOf3(c.Provision.Revoke(ctx, "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: gone[0].body.Name})))
 	c.wantOnly(gone[0], state.NodePath, keyring.NodeRevoked)
 
 	lost := c.forget(earlier)
 	c.wantOnly(gone[0], state.FormerPath, keyring.NodeLeft)
-	must.Do(t, second(c.HandIn(ctx, c.firstNode.id(), handIn(lost))))
+	must.Do(t, errOf2(c.HandIn(ctx, c.firstNode.id(), handInRequest(lost))))
 	c.wantOnly(gone[0], state.NodePath, keyring.NodeRevoked)
 
 	var first []store.Entry
-	c.engine.setSpoil(func(txn store.Txn) (bool, error) {
+	c.engine.setCommitHook(func(txn store.Txn) (bool, error) {
 		revokes := slices.ContainsFunc(txn.Puts, func(e store.Entry) bool { return e.Key == state.KeyPath(c.secret.ID()) })
 		if revokes && first == nil {
 			first = txn.Puts
 		}
 		return false, nil
 	})
-	must.Do(t, fourth(c.Provision.RevokeKey(ctx, "admin/ana",
+	must.Do(t, errOf4(c.Provision.RevokeKey(ctx, "admin/ana",
 		&iapmeshv1.RevokeKeyRequest{Key: c.secret.ID(), Cascade: iapmeshv1.Cascade_CASCADE_KILL})))
 	for _, j := range append(gone, running) {
 		c.wantOnly(j, state.NodePath, keyring.NodeRevoked)
 	}
 	if !slices.ContainsFunc(first, func(e store.Entry) bool { return e.Key == state.NodePath(running.id()) }) {
-		t.Error("the proxy that runs has waited for the former ones")
+		t.Error("the running proxy was not revoked in the cascade's first commit, want it before the former nodes")
 	}
 }
 
-func TestARestoreKeepsFormerNodesOut(t *testing.T) {
+func TestRestoreDoesNotReviveFormerNodes(t *testing.T) {
 	t.Parallel()
 	c := startChurn(t)
 	c.enable(feature.FormerNodes)
@@ -253,22 +261,24 @@ func TestARestoreKeepsFormerNodesOut(t *testing.T) {
 	gone, revoked := c.proxy("us"), c.proxy("us")
 	in := c.saved()
 	c.awaitFormer(c.leave(gone), c.leave(revoked))
+
 	in.Reported = []keyring.Denial{{Kind: keyring.DenyNode, Value: revoked.id(), Source: keyring.FromAuditLog}}
-	must.Do(t, third(c.Restores.Restore(t.Context(), "admin/ana", c.signed(in))))
+	must.Do(t, errOf3(c.Restores.Restore(t.Context(), "admin/ana", c.signed(in))))
 	c.confirm()
 	c.wantOnly(gone, state.FormerPath, keyring.NodeLeft)
 	c.wantOnly(revoked, state.NodePath, keyring.NodeRevoked)
 
-	// A state that has lost the record gets it from a snapshot.
+	// If the state has lost the record, a restore brings it back from the snapshot.
 	in = c.saved()
 	at, err := c.engine.Commit(t.Context(), store.Txn{Deletes: []string{state.FormerPath(gone.id())}})
 	must.Do(t, err)
-	must.Do(t, second(c.source.WaitRevision(t.Context(), at)))
-	must.Do(t, third(c.Restores.Restore(t.Context(), "admin/ana", c.signed(in))))
+	must.Do(t, errOf2(c.source.WaitRevision(t.Context(), at)))
+	must.Do(t, errOf3(c.Restores.Restore(t.Context(), "admin/ana", c.signed(in))))
 	c.wantOnly(gone, state.FormerPath, keyring.NodeLeft)
 }
 
-// autoscaling keeps a number of proxies in ten regions. Each day has a new provisioning key.
+// autoscaling is a fixture that keeps a constant number of proxies while it replaces them. Each day uses a
+// new provisioning key.
 type autoscaling struct {
 	*churn
 	running []*joiner // the oldest first
@@ -283,7 +293,7 @@ func startAutoscaling(t testing.TB, proxies, regions int) *autoscaling {
 	return a
 }
 
-// day replaces proxies at four times of a day.
+// day simulates one day, in which the given number of proxies is replaced in four batches.
 func (a *autoscaling) day(departures int) {
 	a.newKey()
 	for range 4 {
@@ -298,14 +308,14 @@ func (a *autoscaling) day(departures int) {
 // sizes returns the bytes of a proxy's state, by kind of record, once the leader has cleaned up.
 func (a *autoscaling) sizes() (all int, byKind map[string]int) {
 	// The leader deletes the wraps of replaced keys at most once a second, and the test's clock stands still.
-	a.eventually("the deletion of unused wraps", func() bool {
+	a.eventually("the unused wraps are deleted", func() bool {
 		a.clock.advance(time.Second)
 		a.settled()
 		return len(a.view().UnusedWraps()) == 0
 	})
 
 	byKind = map[string]int{}
-	for _, e := range a.ofProxies() {
+	for _, e := range a.proxyVisibleEntries() {
 		kind, _, _ := strings.Cut(e.Key, "/")
 		byKind[kind] += len(e.Key) + len(e.Value)
 		all += len(e.Key) + len(e.Value)
@@ -313,7 +323,7 @@ func (a *autoscaling) sizes() (all int, byKind map[string]int) {
 	return all, byKind
 }
 
-func TestAProxysStateDoesNotGrowWithDepartures(t *testing.T) {
+func TestProxyStateDoesNotGrowWithDepartures(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 
@@ -324,11 +334,13 @@ func TestAProxysStateDoesNotGrowWithDepartures(t *testing.T) {
 		}
 		return a.sizes()
 	}
+
 	before, was := after(5)
 	now, is := after(4)
 	// The 4 new provisioning keys stay. The 16 departures would leave 12,000 bytes in their records alone.
 	if now-before > 4*400 {
-		t.Errorf("the state has grown from %d to %d bytes:\n%v\n%v", before, now, was, is)
+		t.Errorf("a proxy's state grew from %d to %d bytes, want at most 1,600 more\nbefore: %v\nafter: %v",
+			before, now, was, is)
 	}
 }
 

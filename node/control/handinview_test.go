@@ -45,17 +45,17 @@ func TestHandInCommitsDenialsThatOnlyTheViewHas(t *testing.T) {
 		t.Fatal("the view lacks a retained block")
 	}
 
-	must.Get(w.HandIn(ctx, w.firstNode.id(), handIn(&control.Forgotten{Denials: denials})))
+	must.Get(w.HandIn(ctx, w.firstNode.id(), handInRequest(&control.Forgotten{Denials: denials})))
 	release()
 
 	for _, d := range denials {
 		if !w.view().Keyring.Refuses(&d) {
-			t.Errorf("%s %s %s was not committed", d.Kind, d.Value, d.State)
+			t.Errorf("denial of %s %s (state %q) is not in force after HandIn, want it committed", d.Kind, d.Value, d.State)
 		}
 	}
 }
 
-func TestLostChangesSayWhatIsInForceNow(t *testing.T) {
+func TestLostCommitsReportWhetherDenialIsInForce(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	ctx := t.Context()
@@ -67,11 +67,12 @@ func TestLostChangesSayWhatIsInForceNow(t *testing.T) {
 			return strings.Contains(w.Text, "in force again")
 		})
 		if listed != want || warned != want {
-			t.Errorf("%s: in force by the list: %v, by the warning: %v; want %v", when, listed, warned, want)
+			t.Errorf("%s: in force according to GetLostCommits = %v and according to the status warning = %v, want %v",
+				when, listed, warned, want)
 		}
 	}
 
-	must.Get(w.HandIn(ctx, w.firstNode.id(), handIn(&control.Forgotten{
+	must.Get(w.HandIn(ctx, w.firstNode.id(), handInRequest(&control.Forgotten{
 		Until:   store.Revision{Epoch: 1, Index: 1},
 		Denials: []keyring.Denial{{Kind: keyring.DenySubject, Value: "dev/eve", Block: true, At: w.clock.now()}},
 	})))

@@ -14,13 +14,14 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestNothingIsLetInBehindTheListOfARestoration(t *testing.T) {
+func TestUnconfirmedRestoreRejectsActionsThatGrantAccess(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	held, suspended, used := w.issue(nil), w.issue(nil), w.issue(
 		func(r *iapmeshv1.IssueKeyRequest) { r.MaxUses = proto.Uint32(1) })
 	awaiting := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.NeedsApproval = true })
 	px, free := w.joined(held, "px", "eu-west"), w.joined(used, "free", "eu-west")
+
 	_, err := w.Provision.ScheduleKey(txn.WithCaller(t.Context(), "admin/ana"), &iapmeshv1.ScheduleKeyRequest{
 		Key: used.ID(), RotateEvery: durationpb.New(keyring.MinRotateEvery), RotateGrace: durationpb.New(0),
 		Rotator: w.firstNode.id(),
@@ -31,6 +32,7 @@ func TestNothingIsLetInBehindTheListOfARestoration(t *testing.T) {
 	_, err = w.Provision.QuarantineNode(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.QuarantineNodeRequest{Node: "px", Reason: "odd"})
 	must.Do(t, err)
+
 	saved := w.saved()
 	late := w.issue(nil)
 	_, _, err = w.Provision.Revoke(t.Context(), "admin/ana",
@@ -38,7 +40,7 @@ func TestNothingIsLetInBehindTheListOfARestoration(t *testing.T) {
 	must.Do(t, err)
 	_, _, err = w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))
 	must.Do(t, err)
-	fresh := w.issue(nil) // is the word of an administrator of now
+	fresh := w.issue(nil) // issued after the restore by a current administrator, so it is not held back
 
 	w.clock.advance(keyring.MinRotateEvery)
 	next, err := keyring.GenerateKey(w.pin, nil)
@@ -46,6 +48,7 @@ func TestNothingIsLetInBehindTheListOfARestoration(t *testing.T) {
 	_, err = w.Provision.ProposeSuccessor(t.Context(), w.firstNode.id(),
 		&iapmeshv1.ProposeSuccessorRequest{KeyId: used.ID(), SuccessorPublicKey: next.PublicKey()})
 	wantKind(t, "a rotator makes a key", err, fault.Conflict, "an administrator must check it")
+
 	acts := map[string]func() error{
 		"resume a key that is held back": func() error {
 			_, _, err := w.Provision.ResumeKey(t.Context(), "admin/ana", held.ID())
@@ -89,24 +92,26 @@ func TestNothingIsLetInBehindTheListOfARestoration(t *testing.T) {
 			return err
 		},
 	}
+
 	digest := restore.Status(w.view()).ListDigest
 	for name, act := range acts {
 		kind := fault.Conflict
 		if name == "join" {
-			kind = fault.Unavailable // a joiner waits
+			kind = fault.Unavailable // so that a joining node waits and retries
 		}
 		wantKind(t, name, act(), kind, "iapmesh get restore, then iapmesh confirm")
 	}
+
 	if _, _, _, err := w.Provision.ApproveKey(t.Context(), "admin/bob", awaiting.ID()); err == nil {
-		t.Error("a key that is held back was approved")
+		t.Error("a key that the restore holds back was approved, want an error")
 	}
 	for _, id := range []string{held.ID(), late.ID(), suspended.ID(), awaiting.ID()} {
 		if got := w.key(id).State; got != keyring.KeySuspended {
-			t.Errorf("key %s is %s", id, got)
+			t.Errorf("state of key %s = %s, want suspended", id, got)
 		}
 	}
 
-	// What refuses more goes on, and the list alone gives back.
+	// Actions that restrict access still work. Only confirming the restore's list gives access back.
 	_, _, err = w.Provision.SuspendKey(t.Context(), "admin/ana", fresh.ID(), "odd")
 	must.Do(t, err)
 	_, _, err = w.Provision.Revoke(t.Context(), "admin/ana",
@@ -115,25 +120,27 @@ func TestNothingIsLetInBehindTheListOfARestoration(t *testing.T) {
 	_, _, _, err = w.Provision.RevokeKey(t.Context(), "admin/ana", revokeKey(late.ID()))
 	must.Do(t, err)
 	if string(digest) != string(restore.Status(w.view()).ListDigest) {
-		t.Error("acts on what is not on the list changed it")
+		t.Error("the restore list's digest changed after actions on unlisted records, want it unchanged")
 	}
+
 	w.confirm()
 	if w.key(held.ID()).State != keyring.KeyActive || w.node(free).State != keyring.NodeActive ||
 		w.node(px).State != keyring.NodeRevoked || w.key(late.ID()).State != keyring.KeyRevoked {
-		t.Errorf("confirmed: %s, %s, %s, %s", w.key(held.ID()).State, w.node(free).State, w.node(px).State,
-			w.key(late.ID()).State)
+		t.Errorf("after the confirmation: held key %s, held node %s, revoked node %s, revoked key %s; want active, active, revoked, revoked",
+			w.key(held.ID()).State, w.node(free).State, w.node(px).State, w.key(late.ID()).State)
 	}
+
 	for _, name := range []string{"resume a key that was suspended", "lift a revocation"} {
 		if err := acts[name](); err != nil {
-			t.Errorf("%s, once the restoration is confirmed: %v", name, err)
+			t.Errorf("%s after the restore is confirmed: got error %v, want nil", name, err)
 		}
 	}
 	if _, _, _, err := w.Provision.ApproveKey(t.Context(), "admin/bob", awaiting.ID()); err != nil {
-		t.Errorf("approve, once the restoration is confirmed: %v", err)
+		t.Errorf("ApproveKey after the restore is confirmed: got error %v, want nil", err)
 	}
 }
 
-func newSecret(t *testing.T, w *world) keyring.ProvisioningSecret {
+func newSecret(t *testing.T, w *fixture) keyring.ProvisioningSecret {
 	t.Helper()
 	secret, err := keyring.GenerateKey(w.pin, nil)
 	must.Do(t, err)

@@ -16,14 +16,17 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Somebody may make a mesh of thousands with a key that leaked: it must not keep that key from being revoked.
-func TestNoMeshIsTooLargeToRevokeIn(t *testing.T) {
+// An attacker can add thousands of nodes with a leaked key. That must not prevent the key from being
+// revoked.
+func TestRevocationWorksInHugeMesh(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 
-	w := newWorld(t)
-	// The leader cannot bring so large a mesh's recipient groups in step: it need not try all the while.
+	w := newFixture(t)
+	// The leader cannot keep the recipient groups of so large a mesh up to date, so a long tick stops it from
+	// trying constantly.
 	w.configure(func(c *control.Config) { c.Tick = time.Hour })
+
 	sealing, err := seal.GenerateSealingKey()
 	must.Do(t, err)
 	for first := 0; first < 7500; first += 100 {
@@ -40,13 +43,15 @@ func TestNoMeshIsTooLargeToRevokeIn(t *testing.T) {
 		_, err := w.engine.Store.Commit(t.Context(), store.Txn{Puts: puts})
 		must.Do(t, err)
 	}
+
 	w.start()
 	secret := w.issue(nil)
-	must.Do(t, fourth(w.Provision.RevokeKey(t.Context(), "admin/ana", &iapmeshv1.RevokeKeyRequest{Key: secret.ID()})))
+	must.Do(t, errOf4(w.Provision.RevokeKey(t.Context(), "admin/ana", &iapmeshv1.RevokeKeyRequest{Key: secret.ID()})))
 	_, _, err = w.Provision.Revoke(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_USER, Value: "dev/eve", Block: true})
 	must.Do(t, err)
+
 	if w.key(secret.ID()).State != keyring.KeyRevoked || w.view().Keyring.Blocked("dev/eve") == nil {
-		t.Error("not revoked")
+		t.Error("the key is not revoked or dev/eve is not blocked, want both")
 	}
 }

@@ -18,27 +18,27 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// successor rotates a key, and returns the new secret.
-func (w *world) successor(key string, grace time.Duration) keyring.ProvisioningSecret {
+// successor rotates a key with the given grace period, and returns the secret of the new key.
+func (w *fixture) successor(key string, grace time.Duration) keyring.ProvisioningSecret {
 	w.t.Helper()
 	next, err := keyring.GenerateKey(w.pin, nil)
 	must.Do(w.t, err)
-	must.Do(w.t, fourth(w.Provision.RotateKey(w.t.Context(), "admin/ana",
+	must.Do(w.t, errOf4(w.Provision.RotateKey(w.t.Context(), "admin/ana",
 		&iapmeshv1.RotateKeyRequest{Key: key, SuccessorPublicKey: next.PublicKey(), Grace: durationpb.New(grace)})))
 	return next
 }
 
 // longerChain rotates the scheduled key "edge", and returns a retiring, an active and a pending key.
-func (w *world) longerChain() (retiring, active, pending keyring.ProvisioningSecret) {
+func (w *fixture) longerChain() (retiring, active, pending keyring.ProvisioningSecret) {
 	w.t.Helper()
 	retiring, active = w.successor("edge", 0), w.successor("edge", time.Hour)
-	w.ask("edge")
+	w.requestRotation("edge")
 	pending, err := w.propose(w.firstNode, active.ID())
 	must.Do(w.t, err)
 	return retiring, active, pending
 }
 
-func (w *world) wantKeys(want keyring.KeyState, keys ...keyring.ProvisioningSecret) {
+func (w *fixture) wantKeys(want keyring.KeyState, keys ...keyring.ProvisioningSecret) {
 	w.t.Helper()
 	for i, k := range keys {
 		if got := w.key(k.ID()).State; got != want {
@@ -47,11 +47,11 @@ func (w *world) wantKeys(want keyring.KeyState, keys ...keyring.ProvisioningSecr
 	}
 }
 
-func (w *world) wantNodes(want keyring.NodeState, nodes ...*joiner) {
+func (w *fixture) wantNodes(want keyring.NodeState, nodes ...*joiner) {
 	w.t.Helper()
 	for _, j := range nodes {
 		if n := w.node(j); n.State != want {
-			w.t.Errorf("node %s is %s, want %s", n.Name, n.State, want)
+			w.t.Errorf("state of node %s = %s, want %s", n.Name, n.State, want)
 		}
 	}
 }
@@ -76,17 +76,17 @@ func TestRevokeByNameCoversRotationChain(t *testing.T) {
 	_, blast, err := w.Provision.PreviewKeyRevocation(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeKeyRequest{Key: "edge", Cascade: iapmeshv1.Cascade_CASCADE_QUARANTINE})
 	if err != nil || len(blast.Nodes) != 2 {
-		t.Errorf("dry run: %v, %v; want two nodes", blast, err)
+		t.Errorf("dry run of the revocation = %v, %v; want two affected nodes", blast, err)
 	}
 	w.wantNodes(keyring.NodeActive, early, late)
 
 	w.revokeKey("edge", iapmeshv1.Cascade_CASCADE_QUARANTINE)
 	w.wantNodes(keyring.NodeQuarantined, early, late)
 	if w.view().Keyring.SigningKeysOf(gone.id())[0].Verifies() {
-		t.Error("the sessions of the node that has left are still valid")
+		t.Error("the session key of the node that left still verifies, want it revoked")
 	}
 	if k, err := w.view().Keyring.FindKey("edge"); err != nil || k.ID != active.ID() {
-		t.Errorf("the name finds %v, %v", k, err)
+		t.Errorf("FindKey(edge) = %v, %v; want the key that was active last", k, err)
 	}
 }
 
@@ -105,7 +105,8 @@ func TestRevokeByNameKeepsEarlierRevocations(t *testing.T) {
 
 	w.wantNodes(keyring.NodeQuarantined, j)
 	if w.written(state.KeyPath(current.ID())) != written || w.key(old.ID()).Cascade != keyring.CascadeQuarantine {
-		t.Errorf("cascades %s and %s", w.key(current.ID()).Cascade, w.key(old.ID()).Cascade)
+		t.Errorf("cascades of the current and the old key = %s and %s, want the current key not rewritten and the old key quarantined",
+			w.key(current.ID()).Cascade, w.key(old.ID()).Cascade)
 	}
 }
 
@@ -123,7 +124,7 @@ func TestRevokeByNameAfterReuse(t *testing.T) {
 	w.wantKeys(keyring.KeyRevoked, stillWorks, current)
 	resp, err := w.Provision.GetLineage(t.Context(), &iapmeshv1.GetLineageRequest{Key: "edge"})
 	if resp.GetLineage().GetKey() != current.ID() {
-		t.Errorf("lineage: %v, %v", resp, err)
+		t.Errorf("GetLineage(edge) = %v, %v; want the lineage of the newest key with that name", resp, err)
 	}
 
 	w.revokeKey("edge", iapmeshv1.Cascade_CASCADE_KILL)
@@ -137,25 +138,25 @@ func TestSuspendByNameAndUndo(t *testing.T) {
 	retired := w.scheduled("edge")
 	retiring, active, pending := w.longerChain()
 
-	must.Do(t, third(w.Provision.SuspendKey(t.Context(), "admin/ana", active.ID(), "")))
+	must.Do(t, errOf3(w.Provision.SuspendKey(t.Context(), "admin/ana", active.ID(), "")))
 	w.wantKeys(keyring.KeyRetiring, retiring)
-	must.Do(t, third(w.Provision.SuspendKey(t.Context(), "admin/ana", "edge", "")))
+	must.Do(t, errOf3(w.Provision.SuspendKey(t.Context(), "admin/ana", "edge", "")))
 	w.wantKeys(keyring.KeySuspended, retiring, active, pending)
 	_, err := w.Provision.Join(t.Context(), newJoiner(t, retiring, "thief", "eu-west").attempt())
 	wantKind(t, "join with the predecessor", err, fault.Denied, "suspended")
-	must.Do(t, second(w.view().Keyring.FindKey("edge")))
+	must.Do(t, errOf2(w.view().Keyring.FindKey("edge")))
 
-	must.Do(t, third(w.Provision.ResumeKey(t.Context(), "admin/ana", "edge")))
+	must.Do(t, errOf3(w.Provision.ResumeKey(t.Context(), "admin/ana", "edge")))
 	w.wantKeys(keyring.KeyRetired, retired)
 	w.wantKeys(keyring.KeyRetiring, retiring)
 	w.wantKeys(keyring.KeyActive, active)
 	w.wantKeys(keyring.KeyPending, pending)
 
-	// The grace period runs on, and a revocation stays.
-	must.Do(t, third(w.Provision.SuspendKey(t.Context(), "admin/ana", "edge", "")))
+	// The grace period keeps running during a suspension, and resuming does not undo a revocation.
+	must.Do(t, errOf3(w.Provision.SuspendKey(t.Context(), "admin/ana", "edge", "")))
 	w.revokeKey(pending.ID(), iapmeshv1.Cascade_CASCADE_KEEP)
 	w.pass(2 * time.Hour)
-	must.Do(t, third(w.Provision.ResumeKey(t.Context(), "admin/ana", "edge")))
+	must.Do(t, errOf3(w.Provision.ResumeKey(t.Context(), "admin/ana", "edge")))
 	w.wantKeys(keyring.KeyRetired, retiring)
 	w.wantKeys(keyring.KeyRevoked, pending)
 }
@@ -172,7 +173,7 @@ func TestRevokeByNameWithChainLongerThanCommit(t *testing.T) {
 		keys = append(keys, w.successor("edge", time.Hour))
 	}
 
-	must.Do(t, third(w.Provision.SuspendKey(t.Context(), "admin/ana", "edge", "")))
+	must.Do(t, errOf3(w.Provision.SuspendKey(t.Context(), "admin/ana", "edge", "")))
 	w.wantKeys(keyring.KeySuspended, keys...)
 	w.revokeKey("edge", iapmeshv1.Cascade_CASCADE_KILL)
 	w.wantKeys(keyring.KeyRevoked, keys...)
@@ -183,7 +184,7 @@ func TestRevokeByNameWithChainLongerThanCommit(t *testing.T) {
 		named += len(strings.Fields(r.Detail["nodes"]))
 	}
 	if len(records) != len(keys) || named != len(nodes) {
-		t.Errorf("%d records name %d nodes, want %d and %d", len(records), named, len(keys), len(nodes))
+		t.Errorf("%d audit records name %d nodes, want %d records and %d nodes", len(records), named, len(keys), len(nodes))
 	}
 }
 
@@ -192,27 +193,28 @@ func TestRevokeByNameRacesWithRotation(t *testing.T) {
 	w := start(t)
 	for range 8 {
 		current := w.scheduled("edge")
-		w.ask("edge")
+		w.requestRotation("edge")
 		var rotator sync.WaitGroup
 		rotator.Go(func() {
 			if next, err := w.propose(w.firstNode, current.ID()); err == nil {
 				_ = w.complete(w.firstNode, current.ID(), next.ID()) // either side may win
 			}
 		})
+
 		w.revokeKey("edge", iapmeshv1.Cascade_CASCADE_KEEP)
 		rotator.Wait()
 
 		for _, k := range w.view().Keyring.Keys {
 			if k.Name == "edge" && k.State != keyring.KeyRevoked {
-				t.Fatalf("key %s is %s", k.ID, k.State)
+				t.Fatalf("state of key %s = %s, want revoked", k.ID, k.State)
 			}
 		}
 	}
 }
 
-func TestErrorForKeyWithoutName(t *testing.T) {
+func TestIssueKeyRequiresName(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t).start()
+	w := newFixture(t).start()
 	secret := must.Get(keyring.GenerateKey(w.pin, nil))
 
 	_, _, err := w.Provision.IssueKey(t.Context(), "admin/ana", &iapmeshv1.IssueKeyRequest{PublicKey: secret.PublicKey()})

@@ -17,7 +17,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestAKeyIsIssuedOnceAndRotated(t *testing.T) {
+func TestIssueAndRotateProvisioningKey(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	secret := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.Name = "fleet" })
@@ -37,44 +37,51 @@ func TestAKeyIsIssuedOnceAndRotated(t *testing.T) {
 	must.Do(t, err)
 	if before.State != keyring.KeyRetiring || before.Successor != next.ID() ||
 		after.Predecessor != secret.ID() || after.Name != "fleet" {
-		t.Errorf("rotated %+v to %+v", before, after)
+		t.Errorf("RotateKey returned old key %+v and new key %+v, want a retiring key linked to a successor named fleet",
+			before, after)
 	}
+
 	w.joined(secret, "in-grace", "eu-west")
 	w.joined(next, "by-successor", "eu-west")
+
 	w.clock.advance(time.Hour + 2*keyring.Skew)
 	w.eventually("retirement", func() bool { return w.key(secret.ID()).State == keyring.KeyRetired })
 	_, err = w.Provision.Join(t.Context(), newJoiner(t, secret, "too-late", "eu-west").attempt())
 	wantKind(t, "after the grace", err, fault.Denied, "use its successor "+next.ID())
 	if w.node(old).State != keyring.NodeActive {
-		t.Errorf("a node of the rotated key is %s", w.node(old).State)
+		t.Errorf("state of a node that joined with the retired key = %s, want active", w.node(old).State)
 	}
+
 	_, _, _, err = w.Provision.RotateKey(t.Context(), "admin/ana",
 		&iapmeshv1.RotateKeyRequest{Key: secret.ID(), SuccessorPublicKey: public(newKey(t))})
 	wantKind(t, "rotate what is retired", err, fault.Conflict, "retired")
+
 	if rs := w.auditLog.with(audit.KindRotation, "action", "key.rotate"); len(rs) != 1 ||
 		rs[0].Detail["successor"] != next.ID() || rs[0].Actor.Subject != "admin/ana" {
-		t.Errorf("records: %+v", rs)
+		t.Errorf("key.rotate audit records = %+v, want one by admin/ana that names the successor", rs)
 	}
 	if got := provision.Keys(w.view()); len(got) != 3 || got[0].ID != next.ID() {
-		t.Errorf("%d keys, want the newest first", len(got))
+		t.Errorf("Keys returned %d keys, want 3 with the newest first", len(got))
 	}
 }
 
-// A name that a key has which admits nodes, or may come to, means that key: no second one gets it. A
-// successor has its predecessor's.
-func TestANameMeansOneKey(t *testing.T) {
+// A name is reserved while a key with that name admits nodes or may admit them later, so no second key can
+// be issued with it. A successor inherits the name of its predecessor.
+func TestKeyNameIsUniqueAmongUsableKeys(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	named := func(r *iapmeshv1.IssueKeyRequest) { r.Name = "fleet" }
-	again := func() error {
-		return second2(w.Provision.IssueKey(t.Context(), "admin/ana", &iapmeshv1.IssueKeyRequest{PublicKey: public(newKey(t)),
+	issueDuplicate := func() error {
+		return errorOf3(w.Provision.IssueKey(t.Context(), "admin/ana", &iapmeshv1.IssueKeyRequest{PublicKey: public(newKey(t)),
 			Name: "fleet", Grants: []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY}}))
 	}
+
 	first := w.issue(named)
-	wantKind(t, "beside an active one", again(), fault.Conflict,
+	wantKind(t, "beside an active one", issueDuplicate(), fault.Conflict,
 		"key "+first.ID()+` already has the name "fleet" and is active: rotate or revoke that key`)
+
 	must.Do(t, errOf(w.Provision.SuspendKey(t.Context(), "admin/ana", "fleet", "")))
-	wantKind(t, "beside a suspended one", again(), fault.Conflict,
+	wantKind(t, "beside a suspended one", issueDuplicate(), fault.Conflict,
 		first.ID()+` already has the name "fleet" and is suspended`)
 	must.Do(t, errOf(w.Provision.ResumeKey(t.Context(), "admin/ana", "fleet")))
 
@@ -84,18 +91,19 @@ func TestANameMeansOneKey(t *testing.T) {
 		SuccessorPublicKey: next.PublicKey(), Grace: durationpb.New(time.Hour)})
 	must.Do(t, err)
 	if after.Name != "fleet" {
-		t.Errorf("the successor is called %s", after.Name)
+		t.Errorf("name of the successor = %s, want fleet", after.Name)
 	}
-	wantKind(t, "beside a rotated one", again(), fault.Conflict,
+	wantKind(t, "beside a rotated one", issueDuplicate(), fault.Conflict,
 		next.ID()+` already has the name "fleet" and is active`)
-	must.Do(t, fourth(w.Provision.RevokeKey(t.Context(), "admin/ana",
+
+	must.Do(t, errOf4(w.Provision.RevokeKey(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeKeyRequest{Key: next.ID(), Cascade: iapmeshv1.Cascade_CASCADE_KEEP})))
-	must.Do(t, again()) // its time is over in 24 hours, and with it its claim to the name
+	must.Do(t, issueDuplicate()) // this key expires in 24 hours, which frees the name again
 	w.clock.advance(keyring.DefaultKeyTTL + 2*keyring.Skew)
-	must.Do(t, again())
+	must.Do(t, issueDuplicate())
 }
 
-func TestRevokingAKeyTakesWhatItsCascadeSays(t *testing.T) {
+func TestRevokeKeyAppliesCascadeToNodes(t *testing.T) {
 	t.Parallel()
 	for cascade, want := range map[iapmeshv1.Cascade]keyring.NodeState{
 		iapmeshv1.Cascade_CASCADE_UNSPECIFIED: keyring.NodeActive,
@@ -108,7 +116,7 @@ func TestRevokingAKeyTakesWhatItsCascadeSays(t *testing.T) {
 			w := start(t)
 			secret := w.issue(nil)
 			bystander, j := w.joined(w.boot, "bystander", "eu-west"), w.joined(secret, "web-1", "eu-west")
-			must.Do(t, second(w.Secrets.SetSecret(t.Context(), "admin/ana", "okta", []byte("s3cret"))))
+			must.Do(t, errOf2(w.Secrets.SetSecret(t.Context(), "admin/ana", "okta", []byte("s3cret"))))
 			assertion := w.view().Keyring.ActiveAssertionKey("eu-west", "")
 			before, held := w.view().Revision, *w.view().Keyring.Groups[keyring.GroupProxies]
 
@@ -116,57 +124,64 @@ func TestRevokingAKeyTakesWhatItsCascadeSays(t *testing.T) {
 				&iapmeshv1.RevokeKeyRequest{Key: secret.ID(), Cascade: cascade})
 			must.Do(t, err)
 			if w.view().Revision != before || len(w.auditLog.with(audit.KindRevocation, "action", "key.revoke")) != 0 {
-				t.Error("a dry run wrote something")
+				t.Error("the dry run changed the state or wrote an audit record, want no writes")
 			}
+
 			_, affected, _, err := w.Provision.RevokeKey(t.Context(), "admin/ana",
 				&iapmeshv1.RevokeKeyRequest{Key: secret.ID(), Cascade: cascade, Reason: "leaked"})
 			must.Do(t, err)
 			if len(blast.Nodes) != len(affected) || (len(affected) == 1) != (want != keyring.NodeActive) {
-				t.Errorf("the dry run said %d nodes, it was %d", len(blast.Nodes), len(affected))
+				t.Errorf("the dry run listed %d nodes and the revocation affected %d, want both to be 1 if the cascade removes nodes and 0 otherwise",
+					len(blast.Nodes), len(affected))
 			}
 			if w.key(secret.ID()).State != keyring.KeyRevoked || w.node(j).State != want ||
 				w.node(bystander).State != keyring.NodeActive {
-				t.Errorf("key %s, node %s, bystander %s", w.key(secret.ID()).State, w.node(j).State,
-					w.node(bystander).State)
+				t.Errorf("states: key %s, its node %s, unrelated node %s; want revoked, %v, active",
+					w.key(secret.ID()).State, w.node(j).State, w.node(bystander).State, want)
 			}
 			if rs := w.auditLog.with(audit.KindRevocation, "action", "key.revoke"); len(rs) != 1 ||
 				rs[0].Detail["reason"] != "leaked" {
-				t.Errorf("records: %+v", rs)
+				t.Errorf("key.revoke audit records = %+v, want one with the reason \"leaked\"", rs)
 			}
+
 			if want == keyring.NodeActive {
 				return
 			}
+
 			for _, k := range w.view().Keyring.SigningKeysOf(j.id()) {
 				if k.Verifies() {
-					t.Errorf("its session key is %s: what it signed still counts", k.State)
+					t.Errorf("the node's session key is %s and still verifies, want it revoked", k.State)
 				}
 			}
+
 			for _, group := range []string{keyring.GroupProxies, keyring.GroupGossip,
 				keyring.AssertionGroup("eu-west", "")} {
 				w.eventually(group+" under a new key", func() bool {
 					return !w.opens(j, group) && w.opens(bystander, group) && w.opens(w.firstNode, group)
 				})
 			}
-			// What it could open before opens nothing that is there now.
+
+			// The group key that the node held before must not decrypt any current secret.
 			key, err := seal.OpenRecipientGroup(held, j.id(), j.sealing)
 			must.Do(t, err)
 			for name, s := range w.view().Keyring.Secrets {
 				if _, err := seal.OpenSecret(key, *s); err == nil {
-					t.Errorf("the old key opens %s", name)
+					t.Errorf("the old group key still decrypts secret %s, want it re-encrypted", name)
 				}
 			}
 			got, err := (seal.Member{Node: bystander.id(), Key: bystander.sealing}).Open(w.view().Keyring,
 				keyring.GroupProxies, keyring.UserSecret("okta"))
 			if err != nil || string(got) != "s3cret" {
-				t.Errorf("a member that stayed opens %q, %v", got, err)
+				t.Errorf("secret as decrypted by a remaining member = %q, %v; want \"s3cret\"", got, err)
 			}
+
 			now := w.view().Keyring.ActiveAssertionKey("eu-west", "")
 			switch first := w.view().Keyring.SigningKeys[assertion.KID]; want {
-			case keyring.NodeQuarantined: // a successor in the ordinary way, which breaks nothing
+			case keyring.NodeQuarantined: // an ordinary rotation is requested, so existing assertions stay valid
 				if now == nil || now.KID != assertion.KID || !now.RotateRequested {
-					t.Errorf("assertion key: %+v, want a successor asked for", now)
+					t.Errorf("active assertion key = %+v, want the same key with a rotation requested", now)
 				}
-			case keyring.NodeRevoked: // not trusted for a moment longer
+			case keyring.NodeRevoked: // the key that the node held is revoked immediately
 				if now == nil || now.KID == assertion.KID || first.State != keyring.SigningRevoked {
 					t.Errorf("assertion key %+v, before it %+v: want the key that the node held revoked, and another in use",
 						now, first)
@@ -176,61 +191,69 @@ func TestRevokingAKeyTakesWhatItsCascadeSays(t *testing.T) {
 	}
 }
 
-func second[A any](_ A, err error) error { return err }
+func errOf2[A any](_ A, err error) error { return err }
 
 // A cascade larger than one commit reaches every node.
-func TestALargeCascade(t *testing.T) {
+func TestRevokeKeyCascadeSpansSeveralCommits(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	secret := w.issue(nil)
 	const nodes = 45
 	for i := range nodes {
 		j := newJoiner(t, secret, fmt.Sprintf("web-%d", i), "eu-west")
-		must.Do(t, second(w.Provision.Join(t.Context(), j.attempt())))
+		must.Do(t, errOf2(w.Provision.Join(t.Context(), j.attempt())))
 	}
+
 	if rotating, _, err := w.Secrets.RotateSigningKeys(t.Context(), "admin/ana",
 		&iapmeshv1.RotateSigningKeysRequest{Kind: iapmeshv1.SigningKeyKind_SIGNING_KEY_KIND_SESSION}); err != nil ||
 		len(rotating) != nodes+1 {
-		t.Errorf("%d session keys rotate, %v", len(rotating), err)
+		t.Errorf("RotateSigningKeys rotates %d session keys (error %v), want %d for the proxies plus one for the first node",
+			len(rotating), err, nodes)
 	}
+
 	_, affected, _, err := w.Provision.RevokeKey(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeKeyRequest{Key: secret.ID(), Cascade: iapmeshv1.Cascade_CASCADE_KILL})
 	must.Do(t, err)
 	if len(affected) != nodes {
-		t.Errorf("%d nodes, want %d", len(affected), nodes)
+		t.Errorf("RevokeKey affected %d nodes, want %d", len(affected), nodes)
 	}
+
 	for _, n := range w.view().Keyring.NodesUnder(secret.ID()) {
 		if n.State != keyring.NodeRevoked {
-			t.Errorf("node %s is %s", n.ID, n.State)
+			t.Errorf("state of node %s = %s, want revoked", n.ID, n.State)
 		}
 	}
 	if rs := w.auditLog.with(audit.KindRevocation, "action", "key.revoke"); len(rs) != 1 {
-		t.Errorf("%d records", len(rs))
+		t.Errorf("key.revoke audit records = %d, want 1", len(rs))
 	}
 }
 
-func TestQuorumIsNeverRevoked(t *testing.T) {
+func TestRevocationOfLeaderOrQuorumIsDenied(t *testing.T) {
 	t.Parallel()
 	w := start(t)
+
 	_, _, _, err := w.Provision.RevokeKey(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeKeyRequest{Key: w.boot.ID(), Cascade: iapmeshv1.Cascade_CASCADE_KILL})
-	// The first node joined under no key's signature, but counts under the bootstrap key.
+	// The first node did not join with any key, but it belongs to the lineage of the bootstrap key.
 	wantKind(t, "kill all", err, fault.Denied, "add control nodes first, using another key, or choose cascade keep")
+
 	second := w.joined(w.boot, "control-2", "us-east", iapmeshv1.Role_ROLE_CONTROL)
 	_, _, _, err = w.Provision.RevokeKey(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeKeyRequest{Key: w.boot.ID(), Cascade: iapmeshv1.Cascade_CASCADE_QUARANTINE})
 	wantKind(t, "quarantine the leader and whoever could lead", err, fault.Denied,
 		"is the leader; this would remove 2 of 2 control nodes")
 	wantKind(t, "the same", err, fault.Denied, "add control nodes first, using another key")
+
 	_, _, err = w.Provision.Revoke(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "founder"})
 	wantKind(t, "revoke the leader", err, fault.Denied, "leads")
+
 	if w.node(w.firstNode).State != keyring.NodeActive || w.node(second).State != keyring.NodeActive ||
 		w.key(w.boot.ID()).State != keyring.KeyActive {
-		t.Error("something was revoked all the same")
+		t.Error("a denied revocation changed a control node or the bootstrap key, want all of them still active")
 	}
 
-	// Another that could lead: now it helps to transfer leadership.
+	// With another control node that could lead, the error suggests a leadership transfer.
 	w.joined(
 		w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.Grants = []iapmeshv1.Role{iapmeshv1.Role_ROLE_CONTROL} }),
 		"control-3", "us-east", iapmeshv1.Role_ROLE_CONTROL)
@@ -241,77 +264,86 @@ func TestQuorumIsNeverRevoked(t *testing.T) {
 		"leads: transfer leadership first (iapmesh transfer leader), or choose cascade keep")
 }
 
-// A control node is a member of what it uses with its first view, and of all else soon after.
-func TestControlNodesBecomeMembersOfAll(t *testing.T) {
+// A new control node belongs to the recipient groups that it needs from its first view on, and is added to
+// all other groups soon after.
+func TestControlNodeJoinsAllRecipientGroups(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	proxy := w.joined(w.boot, "web-1", "us-east")
 	j := w.joined(w.boot, "control-2", "ap-south", iapmeshv1.Role_ROLE_CONTROL)
+
 	if !w.opens(j, keyring.GroupControl) || !w.opens(j, keyring.GroupGossip) {
-		t.Error("it cannot open what it needs at once")
+		t.Error("the new control node cannot decrypt the control and gossip groups right after joining")
 	}
 	for _, group := range []string{keyring.GroupProxies, keyring.AssertionGroup("us-east", ""),
 		keyring.AssertionGroup("eu-west", "")} {
 		w.eventually("membership in "+group, func() bool { return w.opens(j, group) })
 	}
-	// A recipient group whose last proxy has gone is kept by the control nodes alone.
-	must.Do(t, second(w.Provision.Leave(t.Context(), proxy.id())))
+
+	// When the last proxy of a recipient group leaves, only the control nodes remain as members.
+	must.Do(t, errOf2(w.Provision.Leave(t.Context(), proxy.id())))
 	w.outlastDeparture(proxy)
 	slot := keyring.AssertionGroup("us-east", "")
-	w.eventually("the slot without its proxy",
+	w.eventually("only the control nodes can decrypt the region's assertion group",
 		func() bool { return !w.opens(proxy, slot) && w.opens(j, slot) && w.opens(w.firstNode, slot) })
+
 	back := w.joined(w.boot, "web-2", "us-east")
 	if !w.opens(back, slot) {
-		t.Error("the next proxy of the region opens nothing")
+		t.Error("a new proxy in the region cannot decrypt the region's assertion group")
 	}
 }
 
-func TestSecrets(t *testing.T) {
+func TestSetSecretValidatesAndEncryptsForProxies(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	for what, tc := range map[string]struct {
-		name  string
-		value []byte
-		says  string
+		name     string
+		value    []byte
+		wantText string
 	}{
 		"no name": {"", []byte("x"), "is required"}, "a path": {"../x", []byte("x"), "secret"},
 		"empty": {"x", nil, "0 bytes"}, "large": {"x", make([]byte, 64<<10+1), "65537 bytes"},
 	} {
 		_, err := w.Secrets.SetSecret(t.Context(), "admin/ana", tc.name, tc.value)
-		wantKind(t, what, err, fault.Invalid, tc.says)
+		wantKind(t, what, err, fault.Invalid, tc.wantText)
 	}
-	// Beside the leader's own of that name.
-	must.Do(t, second(w.Secrets.SetSecret(t.Context(), "admin/ana", "handoff", []byte("mine"))))
+
+	// A user's secret can have the same name as one of the leader's internal secrets.
+	must.Do(t, errOf2(w.Secrets.SetSecret(t.Context(), "admin/ana", "handoff", []byte("mine"))))
 	proxy := w.joined(w.boot, "web-1", "eu-west")
 	member := seal.Member{Node: proxy.id(), Key: proxy.sealing}
 	own, err := member.Open(w.view().Keyring, keyring.GroupProxies, keyring.SecretHandoff)
 	must.Do(t, err)
 	if got, err := member.Open(w.view().Keyring, keyring.GroupProxies,
 		keyring.UserSecret("handoff")); err != nil || string(got) != "mine" || len(own) != 32 {
-		t.Errorf("%q, %v; the leader's %d bytes", got, err, len(own))
+		t.Errorf("user secret = %q, %v, and the internal secret has %d bytes; want \"mine\" and 32 bytes",
+			got, err, len(own))
 	}
-	must.Do(t, second(w.Secrets.SetSecret(t.Context(), "admin/ana", "handoff", []byte("later"))))
+
+	must.Do(t, errOf2(w.Secrets.SetSecret(t.Context(), "admin/ana", "handoff", []byte("later"))))
 	if got, err := member.Open(w.view().Keyring, keyring.GroupProxies,
 		keyring.UserSecret("handoff")); err != nil || string(got) != "later" {
-		t.Errorf("%q, %v", got, err)
+		t.Errorf("user secret after the update = %q, %v; want \"later\"", got, err)
 	}
-	must.Do(t, second2(w.Provision.Revoke(t.Context(), "admin/ana",
+
+	must.Do(t, errorOf3(w.Provision.Revoke(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "web-1"})))
-	w.eventually("new version", func() bool { return !w.opens(proxy, keyring.GroupProxies) })
+	w.eventually("the revoked proxy can no longer decrypt the proxies' group", func() bool { return !w.opens(proxy, keyring.GroupProxies) })
 	if fresh, err := (seal.Member{Node: w.firstNode.id(), Key: w.firstNode.sealing}).Open(w.view().Keyring,
 		keyring.GroupProxies, keyring.SecretHandoff); err != nil || slices.Equal(fresh, own) {
-		t.Errorf("hand-off key %v: %v: want another than the revoked node knows", len(fresh), err)
+		t.Errorf("hand-off key after the revocation has %v bytes (error %v), want a key that differs from the one the revoked node knows",
+			len(fresh), err)
 	}
 }
 
-func second2[A, B any](_ A, _ B, err error) error { return err }
+func errorOf3[A, B any](_ A, _ B, err error) error { return err }
 
-func TestASessionKeySignsOnceAllLiveNodesHaveIt(t *testing.T) {
+func TestSessionKeyActivatesOnceAllLiveNodesAcknowledge(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	j, slow, dead := w.joined(w.boot, "web-1", "eu-west"), w.joined(w.boot, "slow", "us-east"), w.joined(w.boot,
 		"dead", "us-east")
-	w.clock.advance(keyring.LiveWithin) // who has not been heard since is not live
+	w.clock.advance(keyring.LiveWithin) // nodes that do not report after this point are not live
 	first := w.view().Keyring.ActiveSessionKey(j.id())
 	old := w.view()
 	next := newKey(t)
@@ -320,84 +352,94 @@ func TestASessionKeySignsOnceAllLiveNodesHaveIt(t *testing.T) {
 			&iapmeshv1.AnnounceSigningKeyRequest{PublicKey: public(key), Proof: sign(key, node)})
 		return err
 	}
+
 	_, err := w.Secrets.AnnounceSigningKey(t.Context(), j.id(),
 		&iapmeshv1.AnnounceSigningKeyRequest{PublicKey: public(next), Proof: sign(next, slow.id())})
 	wantKind(t, "a proof for another node", err, fault.Denied, "proof")
 	wantKind(t, "an unknown node", announce("n-nobody", next), fault.NotFound, "n-nobody")
+
 	must.Do(t, announce(j.id(), next))
-	must.Do(t, announce(j.id(), next)) // again: the answer was lost
+	must.Do(t, announce(j.id(), next)) // a retry after a lost response succeeds
 	wantKind(t, "another one meanwhile", announce(j.id(), newKey(t)), fault.Conflict, "already announced")
 	kid := keyring.SigningKID(keyring.SigningSession, public(next))
 	k := w.view().Keyring.SigningKeys[kid]
 	if k.State != keyring.SigningAnnounced {
-		t.Fatalf("announced key is %s", k.State)
+		t.Fatalf("state of the new key = %s, want announced", k.State)
 	}
+
 	w.Reports.Set(slow.id(), &iapmeshv1.NodeReport{Revision: &iapmeshv1.Revision{Epoch: old.Revision.Epoch,
 		Index: old.Revision.Index}})
 	w.allNodesReport(slow, dead)
 	if r := w.Secrets.Readiness(w.view(), k); !slices.Equal(r.Waiting, []string{slow.id()}) ||
 		!slices.Equal(r.Behind, []string{dead.id()}) || r.Ready {
-		t.Errorf("acknowledged by those who serve it: %+v", r)
+		t.Errorf("readiness = %+v, want not ready, waiting for the slow node, with the dead node behind", r)
 	}
 	w.settled()
 	if w.view().Keyring.SigningKeys[kid].State != keyring.SigningAnnounced {
-		t.Error("it signs, though a live node cannot verify it")
+		t.Error("the key left the announced state although a live node cannot verify it yet")
 	}
+
 	w.allNodesReport(dead)
-	w.eventually("promotion, the dead one notwithstanding", func() bool {
+	w.eventually("the new key is active although the dead node has not acknowledged it", func() bool {
 		return w.view().Keyring.SigningKeys[kid].State == keyring.SigningActive &&
 			w.view().Keyring.SigningKeys[first.KID].State == keyring.SigningVerifyOnly
 	})
-	// Written after the commit.
-	w.eventually("its record", func() bool { return len(w.auditLog.with(audit.KindRotation, "kid", kid)) > 0 })
+	// The audit record is written after the commit, so wait for it.
+	w.eventually("the rotation has an audit record", func() bool { return len(w.auditLog.with(audit.KindRotation, "kid", kid)) > 0 })
 	if rs := w.auditLog.with(audit.KindRotation, "kid", kid); len(rs) != 1 || rs[0].Detail["to"] != "active" {
-		t.Errorf("records: %+v", rs)
+		t.Errorf("rotation audit records = %+v, want one for the transition to active", rs)
 	}
-	w.eventually("its predecessor's end", func() bool {
+
+	w.eventually("the previous key is destroyed", func() bool {
 		w.clock.advance(keyring.Skew)
 		w.allNodesReport(dead)
 		return w.view().Keyring.SigningKeys[first.KID].State == keyring.SigningDestroyed
 	})
 	w.clock.advance(keyring.ForgetSigningKeys)
-	w.eventually("that its record is gone, too",
+	w.eventually("the record of the previous key is deleted",
 		func() bool { return w.view().Keyring.SigningKeys[first.KID] == nil })
 }
 
-// A node that is cut off goes on signing with the key that the mesh thinks it has put down: what it signs
-// verifies until an hour after it has heard of that.
-func TestAKeyOutlivesItsHoldersIgnorance(t *testing.T) {
+// A partitioned node keeps signing with a key that the mesh has already replaced. Its signatures must
+// verify until an hour after the node has learned of the replacement.
+func TestOldSessionKeyVerifiesUntilHolderSeesRotation(t *testing.T) {
 	t.Parallel()
 	w := start(t)
-	away, near := w.joined(w.boot, "away", "eu-west"), w.joined(w.boot, "near", "eu-west")
+	partitioned, connected := w.joined(w.boot, "away", "eu-west"), w.joined(w.boot, "near", "eu-west")
 	old := map[*joiner]string{}
-	for _, j := range []*joiner{away, near} {
+	for _, j := range []*joiner{partitioned, connected} {
 		old[j] = w.view().Keyring.ActiveSessionKey(j.id()).KID
 		next := newKey(t)
 		_, err := w.Secrets.AnnounceSigningKey(t.Context(), j.id(),
 			&iapmeshv1.AnnounceSigningKeyRequest{PublicKey: public(next), Proof: sign(next, j.id())})
 		must.Do(t, err)
 	}
-	w.allNodesReport() // both are announced everywhere, and one node is cut off just then
-	is := func(j *joiner) keyring.SigningState { return w.view().Keyring.SigningKeys[old[j]].State }
-	w.eventually("both to be put down", func() bool {
-		return is(near) == keyring.SigningVerifyOnly &&
-			is(away) == keyring.SigningVerifyOnly
+
+	w.allNodesReport() // every node acknowledges both new keys; one node is partitioned right afterwards
+	oldKeyState := func(j *joiner) keyring.SigningState { return w.view().Keyring.SigningKeys[old[j]].State }
+	w.eventually("both old keys are verify-only", func() bool {
+		return oldKeyState(connected) == keyring.SigningVerifyOnly &&
+			oldKeyState(partitioned) == keyring.SigningVerifyOnly
 	})
-	w.eventually("the end of the key whose holder knows", func() bool {
+
+	w.eventually("the old key of the connected node is destroyed", func() bool {
 		w.clock.advance(keyring.Skew)
-		w.allNodesReport(away)
-		return is(near) == keyring.SigningDestroyed
+		w.allNodesReport(partitioned)
+		return oldKeyState(connected) == keyring.SigningDestroyed
 	})
+
 	w.clock.advance(3 * time.Hour)
-	w.allNodesReport(away)
+	w.allNodesReport(partitioned)
 	w.settled()
-	if is(away) != keyring.SigningVerifyOnly {
-		t.Errorf("a key is %s while its holder may still sign with it", is(away))
+	if oldKeyState(partitioned) != keyring.SigningVerifyOnly {
+		t.Errorf("state of the partitioned node's old key = %s, want verify-only while the node may still sign with it",
+			oldKeyState(partitioned))
 	}
-	w.eventually("its end, once its holder knows", func() bool {
+
+	w.eventually("the old key of the reconnected node is destroyed", func() bool {
 		w.clock.advance(keyring.Skew)
 		w.allNodesReport()
-		return is(away) == keyring.SigningDestroyed
+		return oldKeyState(partitioned) == keyring.SigningDestroyed
 	})
 }
 
@@ -410,8 +452,9 @@ func TestAssertionKeysRotate(t *testing.T) {
 		&iapmeshv1.RotateSigningKeysRequest{Kind: iapmeshv1.SigningKeyKind_SIGNING_KEY_KIND_ASSERTION,
 			Region: "eu-west"})
 	if err != nil || !slices.Equal(kids, []string{first.KID}) {
-		t.Fatalf("rotating %v, %v", kids, err)
+		t.Fatalf("RotateSigningKeys = %v, %v; want only the active assertion key of eu-west", kids, err)
 	}
+
 	var next *keyring.SigningKey
 	w.eventually("announcement", func() bool {
 		for _, k := range w.view().Keyring.SigningKeys {
@@ -424,35 +467,40 @@ func TestAssertionKeysRotate(t *testing.T) {
 	w.allNodesReport()
 	if r := w.Secrets.Readiness(w.view(), next); !r.NotBefore.Equal(next.AnnouncedAt.Add(2*keyring.JWKSMaxAge)) ||
 		r.Ready {
-		t.Errorf("readiness: %+v", r)
+		t.Errorf("readiness = %+v, want not ready until twice JWKSMaxAge after the announcement", r)
 	}
+
 	secret := keyring.AssertionGroup("eu-west", "") + "/" + first.KID
 	if w.view().Keyring.Secrets[secret] == nil {
-		t.Fatal("the private half is not there")
+		t.Fatal("the private key of the first assertion key is missing from the stored secrets")
 	}
+
 	w.clock.advance(2 * keyring.JWKSMaxAge)
 	w.allNodesReport()
 	w.eventually("promotion",
 		func() bool { return w.view().Keyring.SigningKeys[next.KID].State == keyring.SigningActive })
+
 	w.clock.advance(keyring.AssertionTokenLife + keyring.Skew)
 	w.allNodesReport()
-	w.eventually("the end of the first", func() bool {
+	w.eventually("the first assertion key and its secret are destroyed", func() bool {
 		return w.view().Keyring.SigningKeys[first.KID].State == keyring.SigningDestroyed &&
 			w.view().Keyring.Secrets[secret] == nil
 	})
+
 	_, _, err = w.Secrets.RotateSigningKeys(t.Context(), "admin/ana",
 		&iapmeshv1.RotateSigningKeysRequest{Node: "nobody"})
 	wantKind(t, "of nobody", err, fault.NotFound, "nobody")
 	_, _, err = w.Secrets.RotateSigningKeys(t.Context(), "admin/ana",
 		&iapmeshv1.RotateSigningKeysRequest{Region: "nowhere"})
 	wantKind(t, "of nowhere", err, fault.NotFound, "no active signing key")
-	w.clock.advance(25 * time.Hour) // by age, too
-	w.eventually("the daily rotation", func() bool {
-		return w.view().Keyring.SigningKeys[next.KID].State != keyring.SigningActive || announced(w)
+
+	w.clock.advance(25 * time.Hour) // keys also rotate because of their age
+	w.eventually("the daily rotation has started", func() bool {
+		return w.view().Keyring.SigningKeys[next.KID].State != keyring.SigningActive || hasAnnouncedAssertionKey(w)
 	})
 }
 
-func announced(w *world) bool {
+func hasAnnouncedAssertionKey(w *fixture) bool {
 	for _, k := range w.view().Keyring.SigningKeys {
 		if k.Kind == keyring.SigningAssertion && k.State == keyring.SigningAnnounced {
 			return true
@@ -461,10 +509,11 @@ func announced(w *world) bool {
 	return false
 }
 
-// Two announcements at once: one key waits, never two.
-func TestRacingAnnouncements(t *testing.T) {
+// Of several concurrent announcements, exactly one succeeds, so a node never has two pending keys.
+func TestConcurrentKeyAnnouncementsHaveOneWinner(t *testing.T) {
 	t.Parallel()
 	w := start(t)
+
 	errs := make(chan error, 8)
 	for range cap(errs) {
 		key := newKey(t)
@@ -474,15 +523,16 @@ func TestRacingAnnouncements(t *testing.T) {
 			errs <- err
 		}()
 	}
+
 	won := 0
 	for range cap(errs) {
 		if err := <-errs; err == nil {
 			won++
 		} else if !fault.Is(err, fault.Conflict) {
-			t.Errorf("%v", err)
+			t.Errorf("AnnounceSigningKey: got error %v, want success or Conflict", err)
 		}
 	}
 	if won != 1 {
-		t.Errorf("%d keys are announced", won)
+		t.Errorf("successful announcements = %d, want 1", won)
 	}
 }

@@ -19,17 +19,17 @@ import (
 
 // busyFleet is a mesh of proxies whose audit logs grow with every report.
 type busyFleet struct {
-	*world
+	*fixture
 	ids    []string
-	sizes  []uint64 // of each audit log, as last reported
-	second int      // of virtual time
+	sizes  []uint64 // last reported size of each proxy's audit log
+	second int      // elapsed virtual time, in seconds
 
 	commits, records int // commits that rewrite proxies' records, and the records in them
 }
 
 func newBusyFleet(t *testing.T, nodes int) *busyFleet {
 	t.Helper()
-	f := &busyFleet{world: newWorld(t), sizes: make([]uint64, nodes)}
+	f := &busyFleet{fixture: newFixture(t), sizes: make([]uint64, nodes)}
 	sealing, err := seal.GenerateSealingKey()
 	must.Do(t, err)
 
@@ -44,13 +44,13 @@ func newBusyFleet(t *testing.T, nodes int) *busyFleet {
 		if len(puts) == store.MaxOps || i == nodes-1 {
 			at, err := f.engine.Store.Commit(t.Context(), store.Txn{Puts: puts})
 			must.Do(t, err)
-			must.Do(t, second(f.source.WaitRevision(t.Context(), at)))
+			must.Do(t, errOf2(f.source.WaitRevision(t.Context(), at)))
 			puts = nil
 		}
 	}
 
-	// The controller leads without its loop, so that only runFor runs tasks.
-	f.engine.setSpoil(f.count)
+	// The controller becomes the leader without starting its task loop, so tasks run only in runFor.
+	f.engine.setCommitHook(f.count)
 	f.run(func(ctx context.Context) error {
 		return f.engine.RunAsLeader(ctx, func(ctx context.Context, term store.Term) error {
 			f.Lead(term, func() {})
@@ -103,7 +103,7 @@ func (f *busyFleet) wantRecorded(node int) {
 	}
 }
 
-func allReport(int) bool { return true }
+func everyProxyReports(int) bool { return true }
 
 func TestLateReportsCauseFewCommits(t *testing.T) {
 	t.Parallel()
@@ -111,7 +111,7 @@ func TestLateReportsCauseFewCommits(t *testing.T) {
 	for name, tc := range map[string]struct {
 		late             int // proxies whose reports are late; the first few of them never report again
 		minGap, maxGap   int // seconds between two reports of such a proxy
-		commits, records int // at most, in five minutes
+		commits, records int // upper limits for five minutes
 	}{
 		"a few proxies are late":          {late: 20, minGap: 16, maxGap: 45, commits: 65, records: 160},
 		"all proxies are late":            {late: nodes, minGap: 16, maxGap: 45, commits: 2, records: 25},
@@ -120,7 +120,7 @@ func TestLateReportsCauseFewCommits(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			f := newBusyFleet(t, nodes)
-			f.runFor(time.Second, allReport)
+			f.runFor(time.Second, everyProxyReports)
 
 			random, next := rand.New(rand.NewPCG(1, 2)), make([]int, nodes)
 			f.runFor(5*time.Minute, func(i int) bool {
@@ -136,7 +136,8 @@ func TestLateReportsCauseFewCommits(t *testing.T) {
 
 			t.Logf("%d commits rewrote %d records", f.commits, f.records)
 			if f.commits > tc.commits || f.records > tc.records {
-				t.Errorf("want at most %d commits and %d records", tc.commits, tc.records)
+				t.Errorf("%d commits rewrote %d records, want at most %d commits and %d records",
+					f.commits, f.records, tc.commits, tc.records)
 			}
 			for i := range gone {
 				f.wantRecorded(i)
@@ -148,11 +149,11 @@ func TestLateReportsCauseFewCommits(t *testing.T) {
 func TestOneLateNodeIsRecordedAtOnce(t *testing.T) {
 	t.Parallel()
 	f := newBusyFleet(t, 30)
-	f.runFor(time.Second, allReport)
+	f.runFor(time.Second, everyProxyReports)
 	f.runFor(keyring.LiveWithin+time.Second, func(i int) bool { return i > 0 })
 
 	if end := f.view().Keyring.Nodes[f.ids[0]].AuditLogEnd; end.Size != f.sizes[0] {
-		t.Errorf("the recorded end is %+v, want %d records", end, f.sizes[0])
+		t.Errorf("recorded end of the late proxy's audit log = %+v, want %d records", end, f.sizes[0])
 	}
 }
 
@@ -160,12 +161,13 @@ func TestLostRegionIsRecordedInFullBatches(t *testing.T) {
 	t.Parallel()
 	const nodes = 400
 	f := newBusyFleet(t, nodes)
-	f.runFor(time.Second, allReport)
+	f.runFor(time.Second, everyProxyReports)
 
 	f.runFor(keyring.SilentAfter, func(int) bool { return false })
 	if f.records != nodes/2 {
 		t.Errorf("%d records were rewritten at once, want %d", f.records, nodes/2)
 	}
+
 	f.runFor(20*time.Second, func(int) bool { return false })
 	for i := range nodes {
 		f.wantRecorded(i)
@@ -174,7 +176,7 @@ func TestLostRegionIsRecordedInFullBatches(t *testing.T) {
 		t.Errorf("%d commits rewrote %d records, want 8 commits and each record once", f.commits, f.records)
 	}
 
-	f.runFor(time.Second, allReport)
+	f.runFor(time.Second, everyProxyReports)
 	for _, n := range f.view().Keyring.Nodes {
 		if n.Silent {
 			t.Fatalf("%s is still marked silent after its report", n.Name)

@@ -11,18 +11,20 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Whoever took a node over could make it sign by so many keys that no commit has room to revoke them all.
-func TestANodeWithManySessionKeysIsPutOutAtOnce(t *testing.T) {
+// An attacker who controls a node could announce so many session keys that one commit cannot revoke them
+// all.
+func TestNodeWithManySessionKeysIsRevokedImmediately(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	stolen, held := w.joined(w.boot, "stolen", "eu-west"), w.joined(w.boot, "held", "eu-west")
+
 	announce := func(j *joiner) error {
 		key := newKey(t)
 		_, err := w.Secrets.AnnounceSigningKey(t.Context(), j.id(),
 			&iapmeshv1.AnnounceSigningKeyRequest{PublicKey: public(key), Proof: sign(key, j.id())})
 		return err
 	}
-	verify := func(j *joiner) (keys int, announced bool) {
+	countValidKeys := func(j *joiner) (keys int, announced bool) {
 		for _, k := range w.view().Keyring.SigningKeysOf(j.id()) {
 			if k.Verifies() {
 				keys++
@@ -31,43 +33,47 @@ func TestANodeWithManySessionKeysIsPutOutAtOnce(t *testing.T) {
 		}
 		return keys, announced
 	}
+
 	for _, j := range []*joiner{stolen, held} {
-		for n, _ := verify(j); n < keyring.MaxSessionKeys; n, _ = verify(j) {
+		for n, _ := countValidKeys(j); n < keyring.MaxSessionKeys; n, _ = countValidKeys(j) {
 			must.Do(t, announce(j))
-			w.eventually("it signs", func() bool {
+			w.eventually("the announced key is active", func() bool {
 				w.allNodesReport()
-				_, announced := verify(j)
+				_, announced := countValidKeys(j)
 				return !announced
 			})
 		}
 		wantKind(t, "one more", announce(j), fault.Exhausted, "valid session keys")
 	}
-	must.Do(t, second2(w.Provision.Revoke(t.Context(), "admin/ana",
+
+	must.Do(t, errorOf3(w.Provision.Revoke(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "stolen"})))
 	_, err := w.Provision.QuarantineNode(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.QuarantineNodeRequest{Node: "held", Reason: "odd"})
 	must.Do(t, err)
+
 	if w.node(stolen).State != keyring.NodeRevoked || w.node(held).State != keyring.NodeQuarantined {
-		t.Fatalf("they are %s and %s", w.node(stolen).State, w.node(held).State)
+		t.Fatalf("node states = %s and %s, want revoked and quarantined", w.node(stolen).State, w.node(held).State)
 	}
 	for _, j := range []*joiner{stolen, held} {
-		w.eventually("none of its keys verifies", func() bool { n, _ := verify(j); return n == 0 })
+		w.eventually("none of the node's session keys verifies", func() bool { n, _ := countValidKeys(j); return n == 0 })
 	}
+
 	_, err = w.Provision.ReleaseNode(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.ReleaseNodeRequest{Node: "held", Reason: "fine"})
 	must.Do(t, err)
 }
 
-// The nodes of one key may have more session keys than one commit has room for.
-func TestACascadeReachesNodesWithManySessionKeys(t *testing.T) {
+// The nodes that joined with one key can have more session keys than fit in one commit.
+func TestCascadeRevokesNodesWithManySessionKeys(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 
-	for name, cascade := range map[keyring.NodeState]iapmeshv1.Cascade{
+	for wantState, cascade := range map[keyring.NodeState]iapmeshv1.Cascade{
 		keyring.NodeQuarantined: iapmeshv1.Cascade_CASCADE_QUARANTINE,
 		keyring.NodeRevoked:     iapmeshv1.Cascade_CASCADE_KILL,
 	} {
-		t.Run(string(name), func(t *testing.T) {
+		t.Run(string(wantState), func(t *testing.T) {
 			t.Parallel()
 			w := start(t)
 			key := w.issue(nil)
@@ -75,6 +81,7 @@ func TestACascadeReachesNodesWithManySessionKeys(t *testing.T) {
 			for _, n := range []string{"a", "b", "c", "d", "e", "f"} {
 				under = append(under, w.joined(key, n, "eu-west"))
 			}
+
 			for range 30 {
 				for _, j := range under {
 					next := newKey(t)
@@ -82,7 +89,7 @@ func TestACascadeReachesNodesWithManySessionKeys(t *testing.T) {
 						&iapmeshv1.AnnounceSigningKeyRequest{PublicKey: public(next), Proof: sign(next, j.id())})
 					must.Do(t, err)
 				}
-				w.eventually("they sign", func() bool {
+				w.eventually("all announced keys are active", func() bool {
 					w.allNodesReport()
 					for _, j := range under {
 						for _, k := range w.view().Keyring.SigningKeysOf(j.id()) {
@@ -94,15 +101,17 @@ func TestACascadeReachesNodesWithManySessionKeys(t *testing.T) {
 					return true
 				})
 			}
+
 			_, _, _, err := w.Provision.RevokeKey(t.Context(), "admin/ana",
 				&iapmeshv1.RevokeKeyRequest{Key: key.ID(), Cascade: cascade, Reason: "leaked"})
 			must.Do(t, err)
+
 			for _, j := range under {
-				if got := w.node(j).State; got != name {
-					t.Errorf("%s is %s", j.body.Name, got)
+				if got := w.node(j).State; got != wantState {
+					t.Errorf("state of node %s = %s, want %v", j.body.Name, got, wantState)
 				}
 			}
-			w.eventually("no session key of theirs verifies", func() bool {
+			w.eventually("none of the nodes' session keys verifies", func() bool {
 				for _, j := range under {
 					for _, k := range w.view().Keyring.SigningKeysOf(j.id()) {
 						if k.Verifies() {

@@ -23,7 +23,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// appSecrets are tokens, and every fourth is as large as a client certificate with its RSA key.
+// appSecrets returns count secrets. Most are the size of a token; every fourth is as large as a client
+// certificate with its RSA key.
 func appSecrets(prefix string, count int) map[string][]byte {
 	values := map[string][]byte{}
 	for i := range count {
@@ -33,10 +34,10 @@ func appSecrets(prefix string, count int) map[string][]byte {
 	return values
 }
 
-func site(i int) string { return fmt.Sprintf("acme:certificates:ca:app-%03d:app-%03d", i, i) }
+func acmeSitePath(i int) string { return fmt.Sprintf("acme:certificates:ca:app-%03d:app-%03d", i, i) }
 
-// fill writes secrets with few commits, and without the limits.
-func (w *world) fill(group string, values map[string][]byte) {
+// fill writes secrets directly to the store in a few commits, bypassing the limits.
+func (w *fixture) fill(group string, values map[string][]byte) {
 	w.t.Helper()
 	key := w.groupKey(w.firstNode, group)
 	var todo []store.Entry
@@ -52,23 +53,23 @@ func (w *world) fill(group string, values map[string][]byte) {
 	}
 }
 
-// commit goes past the leader, and waits for the view.
-func (w *world) commit(t store.Txn) {
+// commit writes directly to the store, bypassing the leader, and waits until the view includes the commit.
+func (w *fixture) commit(t store.Txn) {
 	w.t.Helper()
 	at, err := w.engine.Store.Commit(w.t.Context(), t)
 	must.Do(w.t, err)
-	must.Do(w.t, second(w.source.WaitRevision(w.t.Context(), at)))
+	must.Do(w.t, errOf2(w.source.WaitRevision(w.t.Context(), at)))
 }
 
-func (w *world) groupKey(j *joiner, group string) seal.GroupKey {
+func (w *fixture) groupKey(j *joiner, group string) seal.GroupKey {
 	w.t.Helper()
 	key, err := seal.OpenRecipientGroup(*w.view().Keyring.Groups[group], j.id(), j.sealing)
 	must.Do(w.t, err)
 	return key
 }
 
-// wantReadable checks that a node reads these secrets of the proxies in the present view.
-func (w *world) wantReadable(when string, j *joiner, values map[string][]byte) {
+// wantReadable checks that a node can decrypt the given secrets of the proxies' group in the current view.
+func (w *fixture) wantReadable(when string, j *joiner, values map[string][]byte) {
 	w.t.Helper()
 	v := w.view().Keyring
 	key, err := seal.OpenRecipientGroup(*v.Groups[keyring.GroupProxies], j.id(), j.sealing)
@@ -78,14 +79,15 @@ func (w *world) wantReadable(when string, j *joiner, values map[string][]byte) {
 			got, err = seal.OpenSecret(key, *s)
 		}
 		if err != nil || !bytes.Equal(got, want) {
-			w.t.Errorf("%s: %s reads %s as %.20q: %v", when, j.body.Name, name, got, err)
+			w.t.Errorf("%s: node %s decrypts secret %s as %.20q (error %v), want the stored value",
+				when, j.body.Name, name, got, err)
 			return
 		}
 	}
 }
 
-// openedBy counts the secrets that a key opens.
-func (w *world) openedBy(key seal.GroupKey) (count int) {
+// openedBy counts the secrets that a group key can decrypt.
+func (w *fixture) openedBy(key seal.GroupKey) (count int) {
 	for _, s := range w.view().Keyring.Secrets {
 		if _, err := seal.OpenSecret(key, *s); err == nil {
 			count++
@@ -94,9 +96,10 @@ func (w *world) openedBy(key seal.GroupKey) (count int) {
 	return count
 }
 
-// holdReencryption refuses the commits that continue a rotation of the proxies' key, until release.
-func (w *world) holdReencryption() (release func()) {
-	w.engine.setSpoil(func(t store.Txn) (bool, error) {
+// holdReencryption fails the commits that re-encrypt secrets after a rotation of the proxies' group key,
+// until release is called.
+func (w *fixture) holdReencryption() (release func()) {
+	w.engine.setCommitHook(func(t store.Txn) (bool, error) {
 		puts := func(key string) bool {
 			return slices.ContainsFunc(t.Puts, func(e store.Entry) bool { return strings.HasPrefix(e.Key, key) })
 		}
@@ -106,50 +109,51 @@ func (w *world) holdReencryption() (release func()) {
 		}
 		return false, nil
 	})
-	return func() { w.engine.setSpoil(nil) }
+	return func() { w.engine.setCommitHook(nil) }
 }
 
-func (w *world) revokeNode(j *joiner) {
+func (w *fixture) revokeNode(j *joiner) {
 	w.t.Helper()
-	must.Do(w.t, second2(w.Provision.Revoke(w.t.Context(), "admin/ana",
+	must.Do(w.t, errorOf3(w.Provision.Revoke(w.t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: j.id()})))
 }
 
-func (w *world) awaitNewKey(without *joiner) {
+func (w *fixture) awaitNewKey(without *joiner) {
 	w.t.Helper()
-	w.eventually("a new key", func() bool { return !w.opens(without, keyring.GroupProxies) })
+	w.eventually("the proxies' group has a key that the removed node cannot decrypt", func() bool { return !w.opens(without, keyring.GroupProxies) })
 }
 
-func (w *world) awaitReencryption(group string) {
+func (w *fixture) awaitReencryption(group string) {
 	w.t.Helper()
-	w.eventually("end of the earlier keys",
+	w.eventually("the group's earlier keys are deleted",
 		func() bool { return len(w.view().Keyring.Groups[group].EarlierKeys) == 0 })
 }
 
-// joinedUpgraded is joined for a node with all features.
-func (w *world) joinedUpgraded(name string, roles ...iapmeshv1.Role) *joiner {
+// joinedUpgraded is like joined, but the node supports all features.
+func (w *fixture) joinedUpgraded(name string, roles ...iapmeshv1.Role) *joiner {
 	w.t.Helper()
 	j := newJoiner(w.t, w.boot, name, "eu-west", roles...)
 	j.body.Features = feature.All().Names()
-	must.Do(w.t, second(w.Provision.Join(w.t.Context(), j.attempt())))
-	must.Do(w.t, second(w.Provision.Confirm(w.t.Context(), j.id())))
+	must.Do(w.t, errOf2(w.Provision.Join(w.t.Context(), j.attempt())))
+	must.Do(w.t, errOf2(w.Provision.Confirm(w.t.Context(), j.id())))
 	return j
 }
 
-func (w *world) setSecret(name string, value []byte) error {
-	return second(w.Secrets.SetSecret(w.t.Context(), "admin/ana", name, value))
+func (w *fixture) setSecret(name string, value []byte) error {
+	return errOf2(w.Secrets.SetSecret(w.t.Context(), "admin/ana", name, value))
 }
 
 func TestTwoThousandSecretsStayReadableDuringRevocations(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
-	w := newWorld(t)
+	w := newFixture(t)
 	stop := w.lead(w.Controller)
 	w.runs(w.firstNode, feature.All().Names())
 	first, next, stays := w.joinedUpgraded("web-1"), w.joinedUpgraded("web-2"), w.joinedUpgraded("web-3")
 	successor := w.joinedUpgraded("ctl-2", iapmeshv1.Role_ROLE_CONTROL)
-	w.eventually("ctl-2 in the group", func() bool { return w.opens(successor, keyring.GroupProxies) })
+	w.eventually("ctl-2 is a member of the proxies' group", func() bool { return w.opens(successor, keyring.GroupProxies) })
+
 	values := appSecrets("app-", secrets.MaxSecrets-1)
 	w.fill(keyring.GroupProxies, values)
 	set := func(name, value string) *keyring.Secret {
@@ -168,20 +172,21 @@ func TestTwoThousandSecretsStayReadableDuringRevocations(t *testing.T) {
 		w.revokeNode(revoked)
 		w.awaitNewKey(revoked)
 		if w.openedBy(key) < 1000 {
-			t.Fatal("the test is not in the middle of the rotation")
+			t.Fatal("the old key decrypts fewer than 1000 secrets, want the re-encryption still in progress")
 		}
 		if _, err := seal.OpenSecret(key, *set("app-999", "after "+revoked.body.Name)); err == nil {
-			t.Errorf("%s reads what was written after its revocation", revoked.body.Name)
+			t.Errorf("revoked node %s can decrypt a secret that was written after its revocation", revoked.body.Name)
 		}
 		w.wantReadable("after a revocation", stays, values)
 	}
+
 	late := w.joinedUpgraded("web-4")
 	w.wantReadable("after its join", late, values)
 	must.Do(t, secrets.Check(w.view().Keyring, seal.Member{Node: late.id(), Key: late.sealing}))
 
 	stop()
 	var commits atomic.Int32
-	w.engine.setSpoil(func(store.Txn) (bool, error) {
+	w.engine.setCommitHook(func(store.Txn) (bool, error) {
 		if commits.Add(1)%4 == 0 {
 			w.wantReadable("between two commits", late, values)
 		}
@@ -189,33 +194,34 @@ func TestTwoThousandSecretsStayReadableDuringRevocations(t *testing.T) {
 	})
 	w.configure(func(c *control.Config) { c.Secrets = seal.Member{Node: successor.id(), Key: successor.sealing} })
 	defer w.lead(w.Controller)()
+
 	w.awaitReencryption(keyring.GroupProxies)
 	w.wantReadable("at the end", late, values)
 	for _, key := range stolen {
 		if count := w.openedBy(key); count > 0 {
-			t.Errorf("%v still opens %d secrets", key, count)
+			t.Errorf("stolen key %v still decrypts %d secrets, want 0", key, count)
 		}
 	}
 }
 
-func TestASecretIsNotWrittenWithTheKeyOfARevokedNode(t *testing.T) {
+func TestNewSecretIsNotEncryptedToRevokedNodesKey(t *testing.T) {
 	t.Parallel()
 	const proxies, controls = keyring.GroupProxies, keyring.GroupControl
 	for name, c := range map[string]struct {
 		group string
-		write func(*world) error
+		write func(*fixture) error
 	}{
-		"an administrator's": {proxies, func(w *world) error { return w.setSecret("new", []byte("x")) }},
-		"the key of a new CA": {controls, func(w *world) error {
-			return second2(w.Secrets.RotateAuthority(w.t.Context(), "admin/ana", false))
+		"an administrator's": {proxies, func(w *fixture) error { return w.setSecret("new", []byte("x")) }},
+		"the key of a new CA": {controls, func(w *fixture) error {
+			return errorOf3(w.Secrets.RotateAuthority(w.t.Context(), "admin/ana", false))
 		}},
-		"a restored one": {proxies, func(w *world) error {
+		"a restored one": {proxies, func(w *fixture) error {
 			w.fill(proxies, appSecrets("app-", 1))
 			saved := w.saved()
 			w.commit(store.Txn{Deletes: []string{state.SecretPath(proxies, keyring.UserSecret("app-0"))}})
-			return second2(w.Restores.Restore(w.t.Context(), "admin/ana", w.signed(saved)))
+			return errorOf3(w.Restores.Restore(w.t.Context(), "admin/ana", w.signed(saved)))
 		}},
-		"the key for SAML": {proxies, func(w *world) error {
+		"the key for SAML": {proxies, func(w *fixture) error {
 			v := *w.view()
 			v.Config = &resource.Configuration{
 				Providers: map[string]*resource.IdentityProvider{"okta": {SAML: resource.SAML{MetadataURL: "x"}}}}
@@ -224,48 +230,54 @@ func TestASecretIsNotWrittenWithTheKeyOfARevokedNode(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			w := newWorld(t)
-			// The leader's tasks replace no key here: they wait ten ticks for the clock of another control node.
+			w := newFixture(t)
+			// The leader's periodic tasks do not rotate any key here, because they first wait ten ticks for another
+			// control node to report its clock.
 			w.configure(func(c *control.Config) { c.Tick = patience })
 			w.start().joined(w.boot, "ctl-2", "eu-west", iapmeshv1.Role_ROLE_CONTROL)
 			revoked := w.joined(w.boot, "ctl-3", "eu-west", iapmeshv1.Role_ROLE_CONTROL, iapmeshv1.Role_ROLE_PROXY)
 			stolen := w.groupKey(revoked, c.group)
+
 			w.revokeNode(revoked)
 			must.Do(t, c.write(w))
 			if count := w.openedBy(stolen); count > 0 {
-				t.Errorf("the revoked node opens %d secrets", count)
+				t.Errorf("the revoked node's key decrypts %d secrets, want 0", count)
 			}
 		})
 	}
 }
 
-// A leader of 0.2 erases the earlier keys when it adds a member, and may lead for long.
-func TestCertificatesWithoutTheirEarlierKeyLeaveANodeReady(t *testing.T) {
+// A leader of release 0.2 erases a group's earlier keys when it adds a member, and it may stay the leader
+// for a long time.
+func TestUndecryptableCertificatesDoNotBlockReadiness(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	stop := w.lead(w.Controller)
-	w.eventually("the proxies' key", func() bool { return w.opens(w.firstNode, keyring.GroupProxies) })
+	w.eventually("the first node can decrypt the proxies' group", func() bool { return w.opens(w.firstNode, keyring.GroupProxies) })
+
 	files := map[string][]byte{}
 	for i := range 150 {
-		files[site(i)+".crt"], files[site(i)+".key"] = []byte("certificate"), []byte("key")
+		files[acmeSitePath(i)+".crt"], files[acmeSitePath(i)+".key"] = []byte("certificate"), []byte("key")
 	}
 	w.fill(keyring.GroupProxies, files)
+
 	release := w.holdReencryption()
-	must.Do(t, second(w.Secrets.RotateRecipientGroup(t.Context(), "admin/ana", keyring.GroupProxies)))
+	must.Do(t, errOf2(w.Secrets.RotateRecipientGroup(t.Context(), "admin/ana", keyring.GroupProxies)))
 	stop()
 	release()
+
 	group := *w.view().Keyring.Groups[keyring.GroupProxies]
 	group.EarlierKeys = nil
 	w.commit(store.Txn{Puts: []store.Entry{state.PutRecipientGroup(&group)}})
 	must.Do(t, secrets.Check(w.view().Keyring, w.Secrets.Member))
 
 	defer w.lead(w.Controller)()
-	w.eventually("deletion of what nobody can read", func() bool {
-		return w.view().Keyring.Secrets[group.Name+"/"+site(149)+".key"] == nil
+	w.eventually("the certificates that cannot be decrypted are deleted", func() bool {
+		return w.view().Keyring.Secrets[group.Name+"/"+acmeSitePath(149)+".key"] == nil
 	})
 }
 
-func TestTheSecretBeyondOneCommitBeginsTheFeature(t *testing.T) {
+func TestSecretsBeyondOneCommitRequireManySecretsFeature(t *testing.T) {
 	t.Parallel()
 	large := map[string][]byte{}
 	for i := range 8 {
@@ -280,11 +292,13 @@ func TestTheSecretBeyondOneCommitBeginsTheFeature(t *testing.T) {
 			w.runs(w.firstNode, feature.All().Names())
 			old := w.joined(w.boot, "old", "eu-west")
 			w.fill(keyring.GroupProxies, values)
-			for range 2 { // to replace one adds none
+
+			for range 2 { // replacing a secret does not increase the total
 				must.Do(t, w.setSecret("fits", make([]byte, 20<<10)))
 			}
 			w.wantOutdated("one more", w.setSecret("more", make([]byte, 20<<10)), "feature many-secrets", "old")
 			w.wantInUse()
+
 			w.runs(old, feature.All().Names())
 			must.Do(t, w.setSecret("more", make([]byte, 20<<10)))
 			w.wantInUse(feature.ManySecrets)
@@ -292,8 +306,8 @@ func TestTheSecretBeyondOneCommitBeginsTheFeature(t *testing.T) {
 	}
 }
 
-// 64 secrets and 150 certificates are allowed with nodes of 0.2, and are far more than one commit takes.
-func TestARevocationWithManyCertificatesUsesNoFeature(t *testing.T) {
+// Release 0.2 allows 64 secrets and 150 certificates, which is far more than fits in one commit.
+func TestRevocationWithManyCertificatesNeedsNoNewFeature(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	revoked := w.joined(w.boot, "ctl-2", "eu-west", iapmeshv1.Role_ROLE_CONTROL, iapmeshv1.Role_ROLE_PROXY)
@@ -302,8 +316,8 @@ func TestARevocationWithManyCertificatesUsesNoFeature(t *testing.T) {
 	users, files, notes := appSecrets("app-", secrets.FewSecrets), map[string][]byte{},
 		map[string][]byte{account: []byte("account")}
 	for i := range 150 {
-		files[site(i)+".crt"], files[site(i)+".key"] = make([]byte, 2700), make([]byte, 230)
-		notes[site(i)+".json"] = []byte("{}")
+		files[acmeSitePath(i)+".crt"], files[acmeSitePath(i)+".key"] = make([]byte, 2700), make([]byte, 230)
+		notes[acmeSitePath(i)+".json"] = []byte("{}")
 	}
 	w.fill(keyring.GroupProxies, users)
 	w.fill(keyring.GroupProxies, files)
@@ -312,9 +326,9 @@ func TestARevocationWithManyCertificatesUsesNoFeature(t *testing.T) {
 	put := func(name string, size int) error {
 		return w.Secrets.PutACME(t.Context(), keyring.GroupProxies, name, make([]byte, size), false)
 	}
-	wantKind(t, "one more certificate", put(site(150)+".crt", 30<<10), fault.Exhausted, "Use wildcards")
-	files[site(0)+".crt"] = make([]byte, 30<<10)
-	must.Do(t, put(site(0)+".crt", 30<<10)) // a renewal
+	wantKind(t, "one more certificate", put(acmeSitePath(150)+".crt", 30<<10), fault.Exhausted, "Use wildcards")
+	files[acmeSitePath(0)+".crt"] = make([]byte, 30<<10)
+	must.Do(t, put(acmeSitePath(0)+".crt", 30<<10)) // renewing an existing certificate is allowed
 
 	release := w.holdReencryption()
 	stolen := []seal.GroupKey{w.groupKey(revoked, keyring.GroupProxies), w.groupKey(revoked, keyring.GroupControl)}
@@ -323,63 +337,70 @@ func TestARevocationWithManyCertificatesUsesNoFeature(t *testing.T) {
 	group := w.view().Keyring.Groups[keyring.GroupProxies]
 	for name := range users {
 		if w.view().Keyring.Secrets[group.Name+"/"+name].Version != group.Version {
-			t.Fatalf("a node of 0.2 cannot read %s", name)
+			t.Fatalf("secret %s still uses an earlier group key, so a node of release 0.2 cannot read it", name)
 		}
 	}
 	w.wantReadable("in the middle", old, files)
+
 	release()
-	w.eventually("a new key of the control nodes", func() bool { return !w.opens(revoked, keyring.GroupControl) })
+	w.eventually("the control group has a key that the revoked node cannot decrypt", func() bool { return !w.opens(revoked, keyring.GroupControl) })
 	w.awaitReencryption(keyring.GroupProxies)
 	w.awaitReencryption(keyring.GroupControl)
 
 	w.wantReadable("at the end", old, files)
 	if count := w.openedBy(stolen[0]) + w.openedBy(stolen[1]); count > 0 {
-		t.Errorf("the revoked node still opens %d secrets", count)
+		t.Errorf("the revoked node's keys still decrypt %d secrets, want 0", count)
 	}
 	for name := range notes {
 		if stays := w.view().Keyring.Secrets[keyring.GroupControl+"/"+name] != nil; stays != (name == account) {
-			t.Fatalf("%s stays: %t. A certificate is replaced only if its notes are gone", name, stays)
+			t.Fatalf("secret %s is kept = %t, want only the account key kept: a certificate is replaced only if its metadata is deleted",
+				name, stays)
 		}
 	}
 	if used := w.view().FeaturesInUse(); len(used) > 0 {
-		t.Errorf("features in use: %q", used)
+		t.Errorf("features in use = %q, want none", used)
 	}
 }
 
-func TestAnUnreadableSecretHoldsBackNoRotation(t *testing.T) {
+func TestDamagedSecretDoesNotBlockRotation(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	proxy := w.joined(w.boot, "web-1", "eu-west")
 	values := appSecrets("app-", 3)
 	w.fill(keyring.GroupProxies, values)
 	stolen, whole := w.groupKey(proxy, keyring.GroupProxies), w.view().Keyring
-	for _, name := range []string{keyring.UserSecret("a-damaged"), site(0) + ".crt"} {
+
+	for _, name := range []string{keyring.UserSecret("a-damaged"), acmeSitePath(0) + ".crt"} {
 		w.commit(store.Txn{Puts: []store.Entry{state.PutSecret(&keyring.Secret{RecipientGroup: keyring.GroupProxies,
 			Name: name, Version: stolen.Version(), Ciphertext: make([]byte, 80)})}})
 	}
 	if secrets.CheckSince(whole, w.view().Keyring, w.Secrets.Member) == nil {
-		t.Error("a node does not notice a damaged secret among those that it has checked")
+		t.Error("CheckSince returned nil, want an error for the damaged secrets")
 	}
+
 	w.revokeNode(proxy)
 	w.awaitNewKey(proxy)
 	w.wantReadable("beside a damaged one", w.firstNode, values)
-	if w.openedBy(stolen) > 0 || w.view().Keyring.Secrets[keyring.GroupProxies+"/"+site(0)+".crt"] != nil {
-		t.Error("a secret has the old key, or the damaged certificate is not deleted")
+	if w.openedBy(stolen) > 0 || w.view().Keyring.Secrets[keyring.GroupProxies+"/"+acmeSitePath(0)+".crt"] != nil {
+		t.Error("the old key still decrypts a secret, or the damaged certificate was not deleted")
 	}
+
 	must.Do(t, w.setSecret("a-damaged", []byte("repaired")))
 	w.awaitReencryption(keyring.GroupProxies)
 }
 
-func TestASnapshotFromTheMiddleOfARotationRestoresAllSecrets(t *testing.T) {
+func TestSnapshotTakenDuringRotationRestoresAllSecrets(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	values := appSecrets("app-", 250)
 	w.fill(keyring.GroupProxies, values)
+
 	release := w.holdReencryption()
-	must.Do(t, second(w.Secrets.RotateRecipientGroup(t.Context(), "admin/ana", keyring.GroupProxies)))
+	must.Do(t, errOf2(w.Secrets.RotateRecipientGroup(t.Context(), "admin/ana", keyring.GroupProxies)))
 	saved := w.saved()
 	release()
 	w.awaitReencryption(keyring.GroupProxies)
+
 	var paths []string
 	for name := range values {
 		paths = append(paths, state.SecretPath(keyring.GroupProxies, name))
@@ -391,13 +412,14 @@ func TestASnapshotFromTheMiddleOfARotationRestoresAllSecrets(t *testing.T) {
 	_, _, err := w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))
 	w.wantOutdated("a restore of many secrets", err, "feature many-secrets", "founder")
 	must.Do(t, w.view().Keyring.Closed())
+
 	w.runs(w.firstNode, feature.All().Names())
-	must.Do(t, second2(w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))))
+	must.Do(t, errorOf3(w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))))
 	w.wantReadable("after the restore", w.firstNode, values)
 	w.wantInUse(feature.ManySecrets)
 }
 
-func TestSecretsHaveALimitOfBytes(t *testing.T) {
+func TestSecretsAreLimitedInTotalSize(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	w.runs(w.firstNode, feature.All().Names())
@@ -406,9 +428,12 @@ func TestSecretsHaveALimitOfBytes(t *testing.T) {
 		values[keyring.UserSecret(fmt.Sprint("large-", i))] = make([]byte, seal.MaxSecret)
 	}
 	w.fill(keyring.GroupProxies, values)
+
 	wantKind(t, "too large", w.setSecret("more", make([]byte, seal.MaxSecret)), fault.Exhausted, "delete secret")
 	must.Do(t, w.setSecret("more", make([]byte, seal.MaxSecret/2)))
-	// They leave the room of certificates alone, and a commit has a limit of bytes, too.
-	must.Do(t, w.Secrets.PutACME(t.Context(), keyring.GroupProxies, site(0)+".crt", make([]byte, 3000), false))
-	must.Do(t, second(w.Secrets.RotateRecipientGroup(t.Context(), "admin/ana", keyring.GroupProxies)))
+
+	// User secrets do not use up the space for certificates. The rotation must also respect the size limit of
+	// a commit.
+	must.Do(t, w.Secrets.PutACME(t.Context(), keyring.GroupProxies, acmeSitePath(0)+".crt", make([]byte, 3000), false))
+	must.Do(t, errOf2(w.Secrets.RotateRecipientGroup(t.Context(), "admin/ana", keyring.GroupProxies)))
 }

@@ -16,12 +16,12 @@ import (
 
 const searchOnly = "allow: [{anyone: true, tools: [search]}]"
 
-func (w *world) mcpRoute(fields string) *iapmeshv1.ApplyRequest {
+func (w *fixture) mcpRoute(fields string) *iapmeshv1.ApplyRequest {
 	return apply(w.t, `{kind: Route, name: t, hosts: [t.example.com], upstreams: [{url: "http://app.invalid"}], `+
 		"mcp: {}, "+fields+"}")
 }
 
-func (w *world) opensPath(path string) bool {
+func (w *fixture) opensPath(path string) bool {
 	return w.view().Config.Policy.Decide(&policy.Request{Anonymous: true, Route: "t", Method: "POST", Path: path,
 		Host: "t.example.com", Region: "eu-west", SourceIP: netip.MustParseAddr("192.0.2.1"),
 		Now: w.clock.now()}).Allow
@@ -38,14 +38,15 @@ func TestMCPRouteWithoutPathKeepsItsEndpointsWhenEdited(t *testing.T) {
 			must.Do(t, err)
 			if !w.opensPath("/mcp") || w.opensPath("/api/v1") != allPaths ||
 				!strings.Contains(strings.Join(applied.Warnings, "\n"), warning) {
-				t.Fatalf("%q: want all paths open: %t; warnings: %q", more, allPaths, applied.Warnings)
+				t.Fatalf("route with %q: want /mcp open, all paths open = %t, and the warning %v; got warnings %q",
+					more, allPaths, warning, applied.Warnings)
 			}
 
 			// Terraform's plan is empty if it reads back the spec that it sent.
 			got, err := w.Resources(t.Context(), ref.Kind, ref.Name)
 			must.Do(t, err)
 			if !slices.Equal(got.Resources[0].Spec, req.Resources[0].Spec) {
-				t.Fatalf("the stored spec is %s", got.Resources[0].Spec)
+				t.Fatalf("stored spec = %s, want the spec that was sent", got.Resources[0].Spec)
 			}
 		}
 	}
@@ -56,13 +57,13 @@ func TestMCPRouteWithoutPathKeepsItsEndpointsWhenEdited(t *testing.T) {
 		Entries: []*iapmeshv1.ManifestEntry{{Kind: ref.Kind, Name: ref.Name, Hash: hash[:]}}}))
 	applyAndEdit(true, "do not protect the server's other paths")
 	if slices.Contains(w.view().FeaturesInUse(), feature.MCPEndpoints) {
-		t.Error("editing a stored route prevents a rollback")
+		t.Error("the MCPEndpoints feature is in use after editing a stored route, which would prevent a rollback")
 	}
 
-	must.Do(t, second(w.Delete(t.Context(), "admin/ana", ref)))
+	must.Do(t, errOf2(w.Delete(t.Context(), "admin/ana", ref)))
 	applyAndEdit(false, "only at / and /mcp")
 	if !slices.Contains(w.view().FeaturesInUse(), feature.MCPEndpoints) {
-		t.Error("an older node, which would open all paths, could still join")
+		t.Error("the MCPEndpoints feature is not in use, so an older node that opens all paths could still join")
 	}
 }
 
@@ -70,7 +71,7 @@ func TestNewToolRuleWithoutPathWaitsForOlderNodes(t *testing.T) {
 	t.Parallel()
 	w, needed := startRegions(t), []string{feature.MCPEndpoints}
 	w.runs(w.joined(w.issue(nil), "px", "eu-west"), feature.Missing(feature.All().Names(), needed))
-	try := func(fields string) error { return second(w.Apply(t.Context(), "admin/ana", w.mcpRoute(fields))) }
+	try := func(fields string) error { return errOf2(w.Apply(t.Context(), "admin/ana", w.mcpRoute(fields))) }
 
 	must.Do(t, try("allow: [{anyone: true}]"))
 	w.wantOutdated("apply", try(searchOnly), feature.Text(needed), "px")

@@ -19,8 +19,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// rotate gives a key a successor.
-func (w *world) rotate(id string) string {
+// rotate rotates a key and returns the ID of its successor.
+func (w *fixture) rotate(id string) string {
 	w.t.Helper()
 	secret, err := keyring.GenerateKey(w.pin, nil)
 	must.Do(w.t, err)
@@ -30,26 +30,26 @@ func (w *world) rotate(id string) string {
 	return secret.ID()
 }
 
-func (w *world) revokeKey(id string, cascade iapmeshv1.Cascade) {
+func (w *fixture) revokeKey(id string, cascade iapmeshv1.Cascade) {
 	w.t.Helper()
 	_, _, _, err := w.Provision.RevokeKey(w.t.Context(), "admin/ana",
 		&iapmeshv1.RevokeKeyRequest{Key: id, Cascade: cascade, Reason: "leaked"})
 	must.Do(w.t, err)
 }
 
-func (w *world) rebind(j *joiner, key string) error {
+func (w *fixture) rebind(j *joiner, key string) error {
 	_, err := w.Provision.RebindNode(txn.WithCaller(w.t.Context(), "admin/ana"),
 		&iapmeshv1.RebindNodeRequest{Node: j.id(), Key: key, Reason: "examined"})
 	return err
 }
 
 // awaitBound waits until a node is bound to a key.
-func (w *world) awaitBound(j *joiner, key string) {
+func (w *fixture) awaitBound(j *joiner, key string) {
 	w.t.Helper()
 	w.eventually("binding to key "+key, func() bool { return w.node(j).BoundKey == key })
 }
 
-func TestNodesFollowARotation(t *testing.T) {
+func TestNodesAreReboundToSuccessorKey(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	first := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.MaxActive = 2 })
@@ -60,12 +60,12 @@ func TestNodesFollowARotation(t *testing.T) {
 	w.awaitBound(a, third)
 	w.awaitBound(b, third)
 	if parent := w.node(a).ProvisioningKey; parent != first.ID() {
-		t.Errorf("joined under %s", parent)
+		t.Errorf("ProvisioningKey of node a = %s, want the first key, with which it joined", parent)
 	}
 	if have := w.view().Keyring.CountActive(third, ""); have != 2 {
-		t.Errorf("%d nodes take a place under the last key", have)
+		t.Errorf("active nodes under the newest key = %d, want 2", have)
 	}
-	w.eventually("a record of each node's step", func() bool {
+	w.eventually("the audit log records the rebinding of both nodes", func() bool {
 		steps := 0
 		for _, r := range w.auditLog.with(audit.KindRotation, "to", third) {
 			steps += len(strings.Fields(r.Detail["nodes"]))
@@ -84,25 +84,28 @@ func TestMaxActiveHoldsAcrossARotation(t *testing.T) {
 	_, _, _, err = w.Provision.RotateKey(t.Context(), "admin/ana",
 		&iapmeshv1.RotateKeyRequest{Key: old.ID(), SuccessorPublicKey: next.PublicKey()})
 	must.Do(t, err)
+
 	early := newJoiner(t, next, "b", "eu-west")
 	_, err = w.Provision.Join(t.Context(), early.attempt())
 	wantKind(t, "one more than both keys allow", err, fault.Exhausted, "max_active")
 	w.awaitBound(a, next.ID())
 	_, err = w.Provision.Join(t.Context(), early.attempt())
 	wantKind(t, "one more than the key allows", err, fault.Exhausted, "max_active")
+
 	_, err = w.Provision.RemoveNode(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.RemoveNodeRequest{Node: "a", Reason: "scrapped"})
 	must.Do(t, err)
 	b := w.joined(next, "c", "eu-west")
+
 	_, err = w.Provision.RemoveNode(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.RemoveNodeRequest{Node: "c", Reason: "scrapped"})
 	must.Do(t, err)
 	if w.node(b).State != keyring.NodeLeft || w.node(b).Reason != "scrapped" {
-		t.Errorf("b is %s: %s", w.node(b).State, w.node(b).Reason)
+		t.Errorf("removed node: state %s, reason %q; want left and \"scrapped\"", w.node(b).State, w.node(b).Reason)
 	}
 }
 
-func TestOnlyAnAdministratorBindsNodesOfARevokedKey(t *testing.T) {
+func TestAdminCanRebindNodesOfRevokedKey(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	bad := w.issue(nil)
@@ -118,14 +121,15 @@ func TestOnlyAnAdministratorBindsNodesOfARevokedKey(t *testing.T) {
 
 	for _, j := range []*joiner{a, b} {
 		if n := w.node(j); n.BoundKey != good || n.ProvisioningKey != bad.ID() {
-			t.Errorf("%s is bound to %s, joined under %s", n.Name, n.BoundKey, n.ProvisioningKey)
+			t.Errorf("node %s is bound to %s and joined with %s, want it bound to the new key and joined with the revoked key",
+				n.Name, n.BoundKey, n.ProvisioningKey)
 		}
 	}
 	if n := w.node(b); n.State != keyring.NodeQuarantined {
-		t.Errorf("b is %s", n.State)
+		t.Errorf("state of node b after rebinding = %s, want still quarantined", n.State)
 	}
 	if len(w.auditLog.with(audit.KindAdmin, "action", "node.rebind")) != 2 {
-		t.Error("a binding is not in the audit log")
+		t.Error("the audit log does not have exactly two node.rebind records")
 	}
 	wantKind(t, "again", w.rebind(a, good), fault.Conflict, "already")
 }
@@ -135,23 +139,25 @@ func TestQuarantineAndRelease(t *testing.T) {
 	w := start(t)
 	a := w.joined(w.boot, "a", "us-east")
 	w.eventually("membership", func() bool { return w.opens(a, keyring.GroupProxies) })
+
 	_, err := w.Provision.QuarantineNode(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.QuarantineNodeRequest{Node: "a", Reason: "odd"})
 	must.Do(t, err)
 	if n := w.node(a); n.State != keyring.NodeQuarantined || n.Reason != "odd" {
-		t.Errorf("it is %s: %s", n.State, n.Reason)
+		t.Errorf("quarantined node: state %s, reason %q; want quarantined and \"odd\"", n.State, n.Reason)
 	}
 	for _, k := range w.view().Keyring.SigningKeysOf(a.id()) {
 		if k.State != keyring.SigningRevoked {
-			t.Errorf("its session key is %s", k.State)
+			t.Errorf("session key of the quarantined node is %s, want revoked", k.State)
 		}
 	}
-	w.eventually("it opens nothing any more",
+	w.eventually("the quarantined node can no longer decrypt the proxies' and gossip groups",
 		func() bool { return !w.opens(a, keyring.GroupProxies) && !w.opens(a, keyring.GroupGossip) })
+
 	if _, err := w.Provision.QuarantineNode(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.QuarantineNodeRequest{Node: "a", Reason: "again"}); err != nil ||
 		len(w.auditLog.with(audit.KindRevocation, "action", "node.quarantine")) != 1 {
-		t.Errorf("again: %v", err)
+		t.Errorf("repeated quarantine: got error %v, want success and no second audit record", err)
 	}
 	_, err = w.Provision.Renew(t.Context(), a.id(), a.body.Csr)
 	wantKind(t, "renew", err, fault.Denied, "quarantined")
@@ -160,9 +166,10 @@ func TestQuarantineAndRelease(t *testing.T) {
 	_, err = w.Provision.ReleaseNode(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.ReleaseNodeRequest{Node: a.id(), Reason: "examined"})
 	must.Do(t, err)
-	w.eventually("membership again", func() bool {
+	w.eventually("the released node is a member of its recipient groups again", func() bool {
 		return w.opens(a, keyring.GroupProxies) && w.opens(a, keyring.AssertionGroup("us-east", ""))
 	})
+
 	fresh := newKey(t)
 	_, err = w.Secrets.AnnounceSigningKey(t.Context(), a.id(),
 		&iapmeshv1.AnnounceSigningKeyRequest{PublicKey: public(fresh),
@@ -170,10 +177,10 @@ func TestQuarantineAndRelease(t *testing.T) {
 	must.Do(t, err)
 	if k := w.view().Keyring.ActiveSessionKey(a.id()); k == nil ||
 		!public(fresh).Equal(ed25519.PublicKey(k.PublicKey)) {
-		t.Error("it does not sign by its new key at once")
+		t.Error("the released node's new session key is not active, want it active immediately")
 	}
 
-	// Its name may be another's by then.
+	// Another node can take the name of a quarantined node, which then cannot be released.
 	_, err = w.Provision.QuarantineNode(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.QuarantineNodeRequest{Node: "b", Reason: "odd"})
 	must.Do(t, err)
@@ -181,10 +188,11 @@ func TestQuarantineAndRelease(t *testing.T) {
 	_, err = w.Provision.ReleaseNode(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.ReleaseNodeRequest{Node: taken.id()})
 	wantKind(t, "release beside one of the same name", err, fault.Conflict, `name "b"`)
+
 	for what, err := range map[string]error{
-		"quarantine": second(w.Provision.QuarantineNode(txn.WithCaller(t.Context(), "admin/ana"),
+		"quarantine": errOf2(w.Provision.QuarantineNode(txn.WithCaller(t.Context(), "admin/ana"),
 			&iapmeshv1.QuarantineNodeRequest{Node: "founder", Reason: "odd"})),
-		"remove": second(w.Provision.RemoveNode(txn.WithCaller(t.Context(), "admin/ana"),
+		"remove": errOf2(w.Provision.RemoveNode(txn.WithCaller(t.Context(), "admin/ana"),
 			&iapmeshv1.RemoveNodeRequest{Node: "founder"})),
 	} {
 		wantKind(t, what+" the leader", err, fault.Denied, "leads")
@@ -193,7 +201,7 @@ func TestQuarantineAndRelease(t *testing.T) {
 
 func errOf[A, B any](_ A, _ B, err error) error { return err }
 
-func TestASilentNodeFreesItsPlaceAndItsTokensCount(t *testing.T) {
+func TestSilentNodeFreesSlotButItsTokensStayValid(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	key := w.issue(func(r *iapmeshv1.IssueKeyRequest) {
@@ -203,39 +211,43 @@ func TestASilentNodeFreesItsPlaceAndItsTokensCount(t *testing.T) {
 	a := w.joined(key, "a", "us-east")
 	stays := w.joined(w.boot, "stays", "us-east")
 	w.allNodesReport(a)
+
 	w.pass(keyring.ExpireAfter-time.Minute, a)
-	_, err := w.Provision.Renew(t.Context(), stays.id(), stays.body.Csr) // a commit, at that time
+	_, err := w.Provision.Renew(t.Context(), stays.id(), stays.body.Csr) // causes a commit at the current time
 	must.Do(t, err)
 	w.settled()
 	if s := w.node(a).State; s != keyring.NodeActive {
-		t.Fatalf("it is %s before a day has passed", s)
+		t.Fatalf("state of the silent node before a day has passed = %s, want active", s)
 	}
+
 	w.pass(time.Minute, a)
 	w.eventually("lapse", func() bool { return w.node(a).State == keyring.NodeExpired })
 	_, err = w.Provision.Join(t.Context(), newJoiner(t, key, "early", "us-east").attempt())
 	wantKind(t, "its place while it is expired", err, fault.Exhausted, "max_active")
+
 	w.pass(6*24*time.Hour, a)
 	w.eventually("departure", func() bool { return w.node(a).State == keyring.NodeLeft })
 	if n := w.node(stays); n.State != keyring.NodeActive {
-		t.Errorf("the one that reports is %s", n.State)
+		t.Errorf("state of the node that keeps reporting = %s, want active", n.State)
 	}
 	if n := w.node(a); !n.TokensCount() {
-		t.Error("its tokens count no more")
+		t.Error("TokensCount of the node that left = false, want its tokens to stay valid")
 	}
 	for _, k := range w.view().Keyring.SigningKeysOf(a.id()) {
 		if k.State != keyring.SigningVerifyOnly && k.State != keyring.SigningRetired {
-			t.Errorf("its session key is %s", k.State)
+			t.Errorf("session key of the node that left is %s, want verify-only or retired", k.State)
 		}
 	}
+
 	w.joined(key, "late", "us-east")
 	_, err = w.Provision.Renew(t.Context(), a.id(), a.body.Csr)
 	wantKind(t, "a node that left", err, fault.Denied, "left")
 	if have := w.view().Keyring.CountActive(key.ID(), ""); have != 1 {
-		t.Errorf("%d nodes take a place under its key", have)
+		t.Errorf("active nodes under the key = %d, want 1", have)
 	}
 }
 
-func TestNodesReturnAtOnceAndManyRaiseAWarning(t *testing.T) {
+func TestManyReturningExpiredNodesRaiseWarning(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	key := w.issue(nil)
@@ -247,9 +259,10 @@ func TestNodesReturnAtOnceAndManyRaiseAWarning(t *testing.T) {
 	w.eventually("lapse", func() bool {
 		return !slices.ContainsFunc(away, func(j *joiner) bool { return w.node(j).State != keyring.NodeExpired })
 	})
+
 	renew := func(j *joiner) {
 		t.Helper()
-		must.Do(t, second(w.Provision.Renew(t.Context(), j.id(), j.body.Csr)))
+		must.Do(t, errOf2(w.Provision.Renew(t.Context(), j.id(), j.body.Csr)))
 	}
 	warned := func() bool {
 		status, err := w.Status(t.Context())
@@ -261,44 +274,48 @@ func TestNodesReturnAtOnceAndManyRaiseAWarning(t *testing.T) {
 	}
 
 	// Before its certificate is renewed, a node gets no state and writes no entries.
-	_, err := w.server(as(away[0]), nil).AnnounceSigningKey(t.Context(), &iapmeshv1.AnnounceSigningKeyRequest{})
+	_, err := w.server(callerIs(away[0]), nil).AnnounceSigningKey(t.Context(), &iapmeshv1.AnnounceSigningKeyRequest{})
 	wantKind(t, "an expired node announces", err, fault.Denied, "has expired")
-	_, err = w.server(as(away[0]), nil).EndSession(t.Context(),
+	_, err = w.server(callerIs(away[0]), nil).EndSession(t.Context(),
 		&iapmeshv1.EndSessionRequest{SessionId: "4f1c0000"})
 	wantKind(t, "an expired node ends a session", err, fault.Denied, "has expired")
-	// The answer to its report says that it has expired: its own view may not.
-	told := func(j *joiner) bool {
-		s := &reports{ctx: t.Context(), in: []*iapmeshv1.ReportRequest{{Report: &iapmeshv1.NodeReport{}}}}
-		must.Do(t, w.server(as(j), nil).Report(s))
+
+	// The response to a report tells the node that it has expired, because its own view may not show that.
+	toldExpired := func(j *joiner) bool {
+		s := &reportStream{ctx: t.Context(), in: []*iapmeshv1.ReportRequest{{Report: &iapmeshv1.NodeReport{}}}}
+		must.Do(t, w.server(callerIs(j), nil).Report(s))
 		return s.out[0].Expired
 	}
-	if !told(away[0]) {
+	if !toldExpired(away[0]) {
 		t.Error("the answer to an expired node's report does not say that it has expired")
 	}
 
 	for _, j := range away[:20] {
 		renew(j)
 	}
-	if told(away[0]) {
+	if toldExpired(away[0]) {
 		t.Error("the answer to a returned node's report says that it has expired")
 	}
 	if warned() {
-		t.Error("20 nodes raise the warning")
+		t.Error("got the returned-nodes warning after 20 nodes, want none")
 	}
+
 	renew(away[20])
 	if !warned() {
-		t.Error("21 nodes raise no warning")
+		t.Error("got no returned-nodes warning after 21 nodes, want one")
 	}
-	w.eventually("a record of each return",
+	w.eventually("the audit log records the return of all 21 nodes",
 		func() bool { return len(w.auditLog.with(audit.KindAdmin, "action", "node.recover")) == 21 })
+
 	w.clock.advance(time.Hour)
 	if warned() {
-		t.Error("the warning stays for longer than an hour")
+		t.Error("the returned-nodes warning is still present after an hour, want it gone")
 	}
 }
 
-// What a stolen disk of a narrow node opens and signs: its own slot's, and nothing else.
-func TestANarrowNodeOpensItsOwnAudienceAlone(t *testing.T) {
+// A node with a route selector can decrypt and sign only for its own region and selector, which limits the
+// damage if its disk is stolen.
+func TestNodeWithRouteSelectorDecryptsOnlyOwnGroup(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	narrow := w.joined(w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.RouteSelector = "tag:team=web" }),
@@ -310,16 +327,18 @@ func TestANarrowNodeOpensItsOwnAudienceAlone(t *testing.T) {
 		keyring.AssertionGroup("us-east", ""), keyring.AssertionGroup("us-east", "tag:team=db"),
 		keyring.AssertionGroup("eu-west", ""), keyring.GroupControl,
 	}
+
 	w.eventually("audiences", func() bool {
 		return w.opens(narrow, own) && w.opens(other, foreign[1]) && w.opens(wide, foreign[0]) &&
 			w.opens(w.firstNode, foreign[2])
 	})
 	for _, group := range foreign {
 		if w.opens(narrow, group) {
-			t.Errorf("it opens %s", group)
+			t.Errorf("the node with a route selector can decrypt the foreign group %s", group)
 		}
 	}
-	// Its selector comes from its key, not from what it says, at each announcement.
+
+	// On every announcement, the selector is taken from the node's provisioning key, not from the request.
 	fresh := newKey(t)
 	_, err := w.Secrets.AnnounceSigningKey(t.Context(), narrow.id(),
 		&iapmeshv1.AnnounceSigningKeyRequest{PublicKey: public(fresh),
@@ -327,14 +346,16 @@ func TestANarrowNodeOpensItsOwnAudienceAlone(t *testing.T) {
 	must.Do(t, err)
 	for _, k := range w.view().Keyring.SigningKeysOf(narrow.id()) {
 		if k.RouteSelector != "tag:team=web" || k.Region != "us-east" {
-			t.Errorf("its session key is for %q in %s", k.RouteSelector, k.Region)
+			t.Errorf("the session key has selector %q and region %s, want \"tag:team=web\" and us-east",
+				k.RouteSelector, k.Region)
 		}
 	}
-	// Nor does renewing change region or selector: the certificate is by the record.
+
+	// A renewal changes neither region nor selector, because the certificate is issued from the node's record.
 	answer, err := w.Provision.Renew(t.Context(), narrow.id(), narrow.body.Csr)
 	must.Do(t, err)
 	if got := spiffeID(t, answer.Certificate); got.Region != "us-east" || got.Node != narrow.id() {
-		t.Errorf("its certificate is of %v", got)
+		t.Errorf("SPIFFE ID of the renewed certificate = %v, want the same node in us-east", got)
 	}
 }
 

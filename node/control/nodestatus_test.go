@@ -22,15 +22,15 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// caller is a node under the join protocol.
+// caller is a node that calls the leader over the join protocol.
 type caller struct {
 	*joiner
-	w           *world
+	w           *fixture
 	certificate []byte
 }
 
 // lostNode joins a proxy, and deletes its record.
-func (w *world) lostNode(name string) caller {
+func (w *fixture) lostNode(name string) caller {
 	w.t.Helper()
 	j := newJoiner(w.t, w.boot, name, "eu-west")
 	resp, err := w.Provision.Join(w.t.Context(), j.attempt())
@@ -59,72 +59,74 @@ func (c caller) report(offset uint32, last bool, denials ...keyring.Denial) erro
 	must.Do(c.t, err)
 	signature, err := keyring.SignDenialReport(c.node, ekm, body)
 	must.Do(c.t, err)
-	return second(c.w.Restores.ReportDenials(c.t.Context(),
+	return errOf2(c.w.Restores.ReportDenials(c.t.Context(),
 		&iapmeshv1.ReportDenialsRequest{Body: body, Signature: signature}, ekm))
 }
 
-func (w *world) blockOf(user string) keyring.Denial {
+func (w *fixture) blockOf(user string) keyring.Denial {
 	return keyring.Denial{Kind: keyring.DenySubject, Value: user, Block: true, At: w.clock.now()}
 }
 
-// wantOnlyShown checks that a block is not in force, and that `get restore` shows it.
-func (w *world) wantOnlyShown(user string) {
+// wantOnlyShown checks that a block is not in force, and that `get restore` lists it as a problem.
+func (w *fixture) wantOnlyShown(user string) {
 	w.t.Helper()
 	problems := strings.Join(w.Restores.Restoration(w.view()).Problems, "\n")
 	if blocked := w.view().Keyring.Blocked(user) != nil; blocked || !strings.Contains(problems, user) {
-		w.t.Errorf("%s is blocked: %t; the owner reads %q", user, blocked, problems)
+		w.t.Errorf("%s: blocked = %t, restore problems = %q; want the block listed but not applied",
+			user, blocked, problems)
 	}
 }
 
-func TestUnknownNodeIsNamedUntilItStops(t *testing.T) {
+func TestUnknownNodeIsReportedUntilItStops(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	young := w.lostNode("young")
 	stranger := caller{newJoiner(t, w.boot, "stranger", "eu-west"), w, young.certificate}
 	if young.askStatus(true).MayRejoin {
-		t.Error("a node may rejoin before the new leader has read the audit log")
+		t.Error("MayRejoin = true before the new leader has read the audit log, want false")
 	}
 	w.clock.advance(10 * time.Second)
 
 	for _, c := range []caller{young, stranger} {
 		if got := c.askStatus(false); got.GetReason() != report.ReasonUnknownNode || got.MayRejoin {
-			t.Errorf("%s is told %v", c.body.Name, got)
+			t.Errorf("membership status for %s = %v, want the unknown-node reason and no permission to rejoin",
+				c.body.Name, got)
 		}
 	}
 	if got := w.Rollout(w.view().Revision).Unconfirmed; len(got) != 1 || got[0].Name != "young" {
-		t.Errorf("unconfirmed: %v, want only the certified node", got)
+		t.Errorf("unconfirmed nodes = %v, want only young, which has a certificate", got)
 	}
 	if !slices.ContainsFunc(w.Warnings(t.Context(), w.view()), func(w *iapmeshv1.Warning) bool {
 		return strings.Contains(w.Text, "no record of young, which may still serve")
 	}) {
-		t.Error("status does not name the node")
+		t.Error("no warning mentions the unknown node young, want one")
 	}
 	wantKind(t, "a report without a restore", young.report(0, true, w.blockOf("dev/eve")), fault.Denied, "")
 
 	if !young.askStatus(true).MayRejoin || len(w.Rollout(w.view().Revision).Unconfirmed) != 0 {
-		t.Error("a node that has stopped may not rejoin, or is still unconfirmed")
+		t.Error("after the node has stopped, want it allowed to rejoin and no longer listed as unconfirmed")
 	}
 }
 
 // noQuorum is the engine of a leader that has been deposed and does not know it yet.
-type noQuorum struct{ *watched }
+type noQuorum struct{ *hookedStore }
 
 func (noQuorum) Sync(context.Context) (store.Revision, error) {
 	return store.Revision{}, fault.New(fault.Unavailable, "no quorum")
 }
 
-func TestLeaderWithoutQuorumStopsNoUnknownNode(t *testing.T) {
+func TestLeaderWithoutQuorumDoesNotStopUnknownNode(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	w.configure(func(c *control.Config) { c.Store = noQuorum{w.engine} })
 	w.start()
 
 	if got := (caller{newJoiner(t, w.boot, "new", "eu-west"), w, nil}).askStatus(true); got != nil {
-		t.Errorf("a node that may have joined under the next leader is told %v", got)
+		t.Errorf("membership status = %v, want no answer, because the node may have joined under the next leader", got)
 	}
 }
 
-func TestYoungerNodeReportsAreAppliedOrShown(t *testing.T) {
+func TestDenialsFromNodeNewerThanSnapshotAreAppliedOrListed(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	old, young := w.joined(w.boot, "old", "eu-west"), w.lostNode("young")
@@ -132,21 +134,21 @@ func TestYoungerNodeReportsAreAppliedOrShown(t *testing.T) {
 	must.Do(t, err)
 	digest := func() []byte { return w.Restores.Restoration(w.view()).ListDigest }
 	confirm := func(digest []byte) error {
-		return second(w.Restores.ConfirmRestoration(t.Context(), "admin/ana", digest, nil, false))
+		return errOf2(w.Restores.ConfirmRestoration(t.Context(), "admin/ana", digest, nil, false))
 	}
 	before := digest()
 
 	w.clock.advance(10 * time.Second)
 	if young.askStatus(true).MayRejoin {
-		t.Error("a node may rejoin before the confirmation")
+		t.Error("MayRejoin = true before the restore is confirmed, want false")
 	}
 	wantKind(t, "a report that began at another leader", young.report(40, true), fault.NotFound, "start over")
 	must.Do(t, young.report(0, false, w.blockOf("dev/eve"), keyring.Denial{Kind: keyring.DenyNode, Value: old.id()}))
 	if w.view().Keyring.Blocked("dev/eve") == nil {
-		t.Error("the block is not applied")
+		t.Error("dev/eve is not blocked, want the reported block applied")
 	}
 	if got := w.Restores.Restoration(w.view()).Problems; len(got) != 1 || !strings.Contains(got[0], "(old)") {
-		t.Errorf("the owner reads %q, want the revoked node", got)
+		t.Errorf("restore problems = %q, want only the revocation of node old", got)
 	}
 
 	wantKind(t, "a list without the claim", confirm(before), fault.Conflict, "review it again")
@@ -154,7 +156,7 @@ func TestYoungerNodeReportsAreAppliedOrShown(t *testing.T) {
 	must.Do(t, young.report(2, true))
 	must.Do(t, confirm(digest()))
 	if !w.node(old).Trusted() {
-		t.Error("a certificate was enough to stop a proxy")
+		t.Error("the proxy is no longer trusted, want a report backed only by a certificate not to revoke it")
 	}
 
 	must.Do(t, young.report(0, true, w.blockOf("dev/late")))
@@ -178,11 +180,11 @@ func TestHoldOfEarlierRestoreIsNotShownAsRevocation(t *testing.T) {
 
 	got := strings.Join(w.Restores.Restoration(w.view()).Problems, "\n")
 	if strings.Contains(got, "(held)") || !strings.Contains(got, "(suspect)") {
-		t.Errorf("the owner reads %q, want only the quarantine that an administrator ordered", got)
+		t.Errorf("restore problems = %q, want only the quarantine that an administrator ordered", got)
 	}
 }
 
-func TestUnverifiedReportsAreOnlyShown(t *testing.T) {
+func TestUnverifiedDenialReportsAreListedButNotApplied(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	old, revoked := caller{w.joined(w.boot, "old", "eu-west"), w, nil}, w.lostNode("revoked")
@@ -192,7 +194,7 @@ func TestUnverifiedReportsAreOnlyShown(t *testing.T) {
 
 	must.Do(t, old.report(0, true, keyring.Denial{Kind: keyring.DenyNode, Value: revoked.id()}))
 	if got := revoked.askStatus(true); got.State != iapmeshv1.NodeState_NODE_STATE_REVOKED {
-		t.Errorf("a younger node that was revoked is told %v", got)
+		t.Errorf("membership status of a revoked node that is newer than the snapshot = %v, want revoked", got)
 	}
 	stranger.askStatus(true)
 	for _, c := range []caller{revoked, stranger} {
@@ -202,10 +204,10 @@ func TestUnverifiedReportsAreOnlyShown(t *testing.T) {
 
 	must.Do(t, stranger.report(0, false, keyring.Denial{Kind: keyring.DenyNode, Value: "confirm --list 00"}))
 	if text := w.Restores.Restoration(w.view()).Problems[0]; strings.Contains(text, "confirm --list") {
-		t.Errorf("a stranger can imitate the command that the runbook copies: %s", text)
+		t.Errorf("the problem text contains a command injected by an unverified node, want it removed: %s", text)
 	}
 
-	w.confirm() // they have neither changed the digest nor made the owner wait
+	w.confirm() // the unverified reports neither change the digest nor delay the confirmation
 	wantKind(t, "after the confirmation", stranger.report(0, true, w.blockOf("dev/late")), fault.Denied, "")
 }
 
@@ -231,14 +233,14 @@ func TestRejoinRecordsOnlyProvedFormerIdentity(t *testing.T) {
 		j := newJoiner(t, own, name, "eu-west")
 		j.body.FormerRecord = &iapmeshv1.Node{PublicKey: public(tc.former), ProvisioningKey: tc.key}
 		j.body.FormerSignature = ed25519.Sign(tc.signer, keyring.RejoinMessage(j.id()))
-		must.Do(t, second(w.Provision.Join(t.Context(), j.attempt())))
+		must.Do(t, errOf2(w.Provision.Join(t.Context(), j.attempt())))
 
 		var got keyring.NodeState
 		if n := w.view().Keyring.Node(keyring.NodeID(public(tc.former))); n != nil {
 			got = n.State
 		}
 		if got != tc.want {
-			t.Errorf("%s: the former identity is %q, want %q", name, got, tc.want)
+			t.Errorf("%s: state of the former identity = %q, want %q", name, got, tc.want)
 		}
 	}
 }

@@ -28,71 +28,72 @@ const (
 	cascadeQuarantine = iapmeshv1.Cascade_CASCADE_QUARANTINE
 )
 
-// interrupt runs a call whose first commit under a prefix succeeds, although the caller gets an error.
-func (w *world) interrupt(prefix string, call func() error) {
+// interrupt runs call so that its first commit under prefix succeeds but is reported as failed, which stops
+// the call there.
+func (w *fixture) interrupt(prefix string, call func() error) {
 	w.t.Helper()
 	var hit atomic.Bool
-	w.engine.setSpoil(func(c store.Txn) (bool, error) {
+	w.engine.setCommitHook(func(c store.Txn) (bool, error) {
 		matches := slices.ContainsFunc(c.Puts, func(e store.Entry) bool { return strings.HasPrefix(e.Key, prefix) })
 		if matches && hit.CompareAndSwap(false, true) {
 			return true, fmt.Errorf("%w: the caller has gone", store.ErrInDoubt)
 		}
 		return false, nil
 	})
-	defer w.engine.setSpoil(nil)
+	defer w.engine.setCommitHook(nil)
 
 	if call() == nil {
-		w.t.Fatal("the call was not interrupted")
+		w.t.Fatal("the interrupted call returned nil, want an error")
 	}
 	must.Do(w.t, w.CatchUp(w.t.Context()))
 }
 
-func (w *world) operations() []store.Entry {
+func (w *fixture) operations() []store.Entry {
 	w.t.Helper()
 	entries, _, err := w.engine.List(w.t.Context(), state.PrefixOperation)
 	must.Do(w.t, err)
 	return entries
 }
 
-func (w *world) unfinished() []*iapmeshv1.Warning {
+func (w *fixture) unfinishedWarnings() []*iapmeshv1.Warning {
 	return slices.DeleteFunc(w.Warnings(w.t.Context(), w.view()),
 		func(a *iapmeshv1.Warning) bool { return a.Kind != iapmeshv1.WarningKind_WARNING_KIND_UNFINISHED })
 }
 
-func (w *world) wantFinished() {
+func (w *fixture) wantFinished() {
 	w.t.Helper()
-	if ops, warnings := w.operations(), w.unfinished(); len(ops)+len(warnings) > 0 {
-		w.t.Errorf("%d operations are left, with the warnings %v", len(ops), warnings)
+	if ops, warnings := w.operations(), w.unfinishedWarnings(); len(ops)+len(warnings) > 0 {
+		w.t.Errorf("%d operations are still pending, with the warnings %v; want none", len(ops), warnings)
 	}
 }
 
-func (w *world) wantUnfinished(command, text string) {
+func (w *fixture) wantUnfinished(command, text string) {
 	w.t.Helper()
-	if got := w.unfinished(); len(got) != 1 || got[0].Command != command || !strings.Contains(got[0].Text, text) {
+	if got := w.unfinishedWarnings(); len(got) != 1 || got[0].Command != command || !strings.Contains(got[0].Text, text) {
 		w.t.Fatalf("the warnings are %v, want one with %q and the command %q", got, text, command)
 	}
 }
 
-// failOver replaces the controller, so that only the stored state is left.
-func (w *crowd) failOver() { w.failOverTo(func(*control.Config) {}) }
+// failOver replaces the controller with a new one, which has only the stored state.
+func (w *largeMesh) failOver() { w.failOverTo(func(*control.Config) {}) }
 
-func (w *crowd) failOverTo(change func(*control.Config)) {
+func (w *largeMesh) failOverTo(change func(*control.Config)) {
 	term, _ := w.Leading()
 	w.configure(change)
 	w.Lead(term, func() {})
 	w.next = w.Rounds()
 }
 
-// fleet has 50 nodes under one key, of which every fifth is an aggregator and so has no session key. The
-// leader's tasks run only when a test says so.
+// fleet is a mesh of 50 nodes under one key. Every fifth node is an aggregator and therefore has no session
+// key. The leader's tasks run only when the test triggers them.
 type fleet struct {
-	*crowd
+	*largeMesh
 	keyID string
 }
 
 func newFleet(t *testing.T) *fleet {
 	t.Helper()
-	w := &fleet{crowd: newCrowd(t, 40, 1)}
+	w := &fleet{largeMesh: newLargeMesh(t, 40, 1)}
 	w.keyID = w.issue(nil).ID()
 
 	var puts []store.Entry
@@ -113,12 +114,12 @@ func newFleet(t *testing.T) *fleet {
 }
 
 func (w *fleet) revoke(ctx context.Context, c iapmeshv1.Cascade) error {
-	return fourth(w.Provision.RevokeKey(ctx, "admin/ana",
+	return errOf4(w.Provision.RevokeKey(ctx, "admin/ana",
 		&iapmeshv1.RevokeKeyRequest{Key: w.keyID, Cascade: c, Reason: "leaked"}))
 }
 
-// begin interrupts a cascade after its first commit.
-func (w *fleet) begin(ctx context.Context, c iapmeshv1.Cascade) {
+// beginCascade starts a cascade and interrupts it after its first commit.
+func (w *fleet) beginCascade(ctx context.Context, c iapmeshv1.Cascade) {
 	w.t.Helper()
 	w.interrupt(state.PrefixOperation, func() error { return w.revoke(ctx, c) })
 	if left := len(w.trusted()); left != 30 {
@@ -127,11 +128,12 @@ func (w *fleet) begin(ctx context.Context, c iapmeshv1.Cascade) {
 	w.clock.advance(time.Second)
 }
 
-// forgetOperations leaves the state as an interrupted leader of 0.6 does.
+// forgetOperations deletes the operation records, which leaves the state that an interrupted leader of
+// release 0.6 would leave.
 func (w *fleet) forgetOperations() {
 	w.t.Helper()
 	for _, e := range w.operations() {
-		must.Do(w.t, second(w.engine.Commit(w.t.Context(), store.Txn{Deletes: []string{e.Key}})))
+		must.Do(w.t, errOf2(w.engine.Commit(w.t.Context(), store.Txn{Deletes: []string{e.Key}})))
 	}
 }
 
@@ -151,8 +153,8 @@ func (w *fleet) wantTrusted(want ...string) {
 	}
 }
 
-// releaseSome quarantines and releases the first and the last node of each role, so that some had been
-// reached by the cascade and some had not. These calls write what they wrote in 0.6.
+// releaseSome quarantines and then releases the first and the last node of each role, so that the cascade
+// has reached some of them and not others. These calls write the same records as in release 0.6.
 func (w *fleet) releaseSome() (released []string) {
 	w.t.Helper()
 	for _, role := range []keyring.Role{keyring.RoleProxy, keyring.RoleAggregator} {
@@ -168,15 +170,15 @@ func (w *fleet) releaseSome() (released []string) {
 	}
 
 	for _, id := range released {
-		must.Do(w.t, second(w.Provision.QuarantineNode(w.t.Context(), &iapmeshv1.QuarantineNodeRequest{Node: id})))
-		must.Do(w.t, second(w.Provision.ReleaseNode(w.t.Context(), &iapmeshv1.ReleaseNodeRequest{Node: id})))
+		must.Do(w.t, errOf2(w.Provision.QuarantineNode(w.t.Context(), &iapmeshv1.QuarantineNodeRequest{Node: id})))
+		must.Do(w.t, errOf2(w.Provision.ReleaseNode(w.t.Context(), &iapmeshv1.ReleaseNodeRequest{Node: id})))
 	}
 	w.clock.advance(time.Second)
 	return released
 }
 
 // edit changes the record of a node.
-func (w *world) edit(id string, change func(*keyring.Node)) {
+func (w *fixture) edit(id string, change func(*keyring.Node)) {
 	n := *w.view().Keyring.Nodes[id]
 	change(&n)
 	w.write(state.PutNode(&n))
@@ -189,9 +191,9 @@ func TestNextLeaderFinishesCascadeAndSkipsReleasedNodes(t *testing.T) {
 			t.Parallel()
 			w := newFleet(t)
 			features := w.view().FeaturesInUse()
-			w.begin(t.Context(), cascade)
-			if got := w.unfinished(); len(got) > 0 {
-				t.Errorf("a cascade in progress raises %v", got)
+			w.beginCascade(t.Context(), cascade)
+			if got := w.unfinishedWarnings(); len(got) > 0 {
+				t.Errorf("warnings during a cascade that is making progress = %v, want none", got)
 			}
 			released := w.releaseSome()
 
@@ -200,14 +202,15 @@ func TestNextLeaderFinishesCascadeAndSkipsReleasedNodes(t *testing.T) {
 			w.wantTrusted(released...)
 			w.wantFinished()
 			if got := w.view().FeaturesInUse(); !slices.Equal(got, features) {
-				t.Errorf("the revocation uses the features %v", got)
+				t.Errorf("features in use after the revocation = %v, want %v", got, features)
 			}
 
 			recorded, continued := map[string]bool{}, false
 			for _, r := range w.auditLog.with(audit.KindRevocation, "action", "key.revoke") {
 				continued = continued || r.Detail["continued_by"] == "leader"
 				if r.Actor.Subject != "admin/ana" || r.Detail["reason"] != "leaked" {
-					t.Errorf("the record is by %q, with %v", r.Actor.Subject, r.Detail)
+					t.Errorf("key.revoke audit record has actor %q and details %v, want admin/ana and the reason \"leaked\"",
+						r.Actor.Subject, r.Detail)
 				}
 				for id := range strings.FieldsSeq(r.Detail["nodes"]) {
 					recorded[id] = true
@@ -215,15 +218,16 @@ func TestNextLeaderFinishesCascadeAndSkipsReleasedNodes(t *testing.T) {
 			}
 			for _, j := range w.proxies {
 				if !w.node(j).Trusted() && !recorded[j.id()] || !continued {
-					t.Fatalf("no record names node %s, or none says that the leader continued", j.id())
+					t.Fatalf("want an audit record that names node %s, and one with continued_by=leader; at least one is missing",
+						j.id())
 				}
 			}
 		})
 	}
 }
 
-// A commit is limited in what it reads as well as in what it writes.
-func TestCascadeStopsNodesWithManyEndedSessionKeys(t *testing.T) {
+// A commit is limited in the number of records that it reads, as well as in the number that it writes.
+func TestCascadeRevokesNodesWithManyRevokedSessionKeys(t *testing.T) {
 	t.Parallel()
 	for _, cascade := range []iapmeshv1.Cascade{cascadeKill, cascadeQuarantine} {
 		t.Run(cascade.String(), func(t *testing.T) {
@@ -238,7 +242,7 @@ func TestCascadeStopsNodesWithManyEndedSessionKeys(t *testing.T) {
 			w.wantTrusted()
 			for _, k := range w.view().Keyring.VerifyingKeys(keyring.SigningSession) {
 				if k.Node != w.firstNode.id() {
-					t.Errorf("session key %s of node %s is still valid", k.KID, k.Node)
+					t.Errorf("session key %s of node %s still verifies, want it revoked", k.KID, k.Node)
 				}
 			}
 		})
@@ -260,14 +264,15 @@ func (w *fleet) addRevokedSessionKeys(j *joiner, count int) {
 	}
 }
 
-// Confirming a join or falling silent changes a node's record as a release does.
+// A node's state also changes when it confirms its join or expires. The cascade must not mistake that for a
+// release.
 func TestCascadeStopsNodesThatChangedStateWithoutRelease(t *testing.T) {
 	t.Parallel()
 	w := newFleet(t)
 	for _, j := range w.proxies {
 		w.edit(j.id(), func(n *keyring.Node) { n.State = keyring.NodeEnrolled })
 	}
-	w.begin(t.Context(), cascadeQuarantine)
+	w.beginCascade(t.Context(), cascadeQuarantine)
 	for i, id := range w.trusted() {
 		w.edit(id, func(n *keyring.Node) {
 			n.State, n.StateSince = keyring.NodeActive, w.clock.now()
@@ -284,7 +289,7 @@ func TestCascadeStopsNodesThatChangedStateWithoutRelease(t *testing.T) {
 func TestRepeatedRevocationJoinsOnlyAnUnfinishedCascade(t *testing.T) {
 	t.Parallel()
 	w := newFleet(t)
-	w.begin(t.Context(), cascadeQuarantine)
+	w.beginCascade(t.Context(), cascadeQuarantine)
 	released := w.releaseSome()
 
 	must.Do(t, w.revoke(t.Context(), cascadeQuarantine))
@@ -301,10 +306,10 @@ func TestRetryOfFinishedCascadeChangesNothing(t *testing.T) {
 	attempt := func() context.Context {
 		call := must.Get(receipt.New(receipt.Request{ID: "0123456789abcdef", Caller: "admin/ana",
 			Method: iapmeshv1.KeyService_RevokeKey_FullMethodName}))
-		must.Do(t, second(call.Load(t.Context(), w.engine)))
+		must.Do(t, errOf2(call.Load(t.Context(), w.engine)))
 		return receipt.WithCall(t.Context(), call)
 	}
-	w.begin(attempt(), cascadeQuarantine)
+	w.beginCascade(attempt(), cascadeQuarantine)
 	w.round(true)
 	released := w.releaseSome()
 
@@ -312,21 +317,24 @@ func TestRetryOfFinishedCascadeChangesNothing(t *testing.T) {
 	w.wantTrusted(released...)
 }
 
-func TestCascadeIsStuckOnTheLeaderUntilItMoves(t *testing.T) {
+func TestCascadeDoesNotRevokeCurrentLeader(t *testing.T) {
 	t.Parallel()
 	w := newFleet(t)
-	w.begin(t.Context(), cascadeKill)
+	w.beginCascade(t.Context(), cascadeKill)
 
 	// After a failover, the leader can be one of the nodes that the cascade has not reached.
 	leader := w.firstNode.id()
 	w.edit(leader, func(n *keyring.Node) { n.BoundKey = w.keyID })
 	w.failOver()
 	w.settle()
+
 	w.wantTrusted()
 	w.wantUnfinished("iapmesh revoke key "+w.keyID+" --cascade kill", "is stuck: revoke key: node "+leader+" leads")
+
 	err := w.revoke(t.Context(), cascadeKill)
 	if !fault.Is(err, fault.Denied) || strings.Contains(err.Error(), "cascade keep") || !w.node(w.firstNode).Trusted() {
-		t.Errorf("the repeat returns %v, and the leader is %s", err, w.node(w.firstNode).State)
+		t.Errorf("repeated revocation: got error %v and leader state %s, want Denied without the \"cascade keep\" hint, and the leader still trusted",
+			err, w.node(w.firstNode).State)
 	}
 
 	w.edit(leader, func(n *keyring.Node) { n.BoundKey = w.boot.ID() })
@@ -334,9 +342,9 @@ func TestCascadeIsStuckOnTheLeaderUntilItMoves(t *testing.T) {
 	w.wantFinished()
 }
 
-// fixedVoters is an engine whose members the leader cannot change.
+// fixedVoters is a Raft configuration whose server list the leader cannot change.
 type fixedVoters struct {
-	*electorate
+	*fakeVoters
 	servers []rollout.Voter
 }
 
@@ -345,12 +353,12 @@ func (e *fixedVoters) Servers(context.Context) ([]rollout.Voter, error) { return
 func TestCascadeIsStuckWhileQuorumNeedsItsNode(t *testing.T) {
 	t.Parallel()
 	w := newFleet(t)
-	w.begin(t.Context(), cascadeKill)
+	w.beginCascade(t.Context(), cascadeKill)
 
 	// The cascade has yet to reach one of three voters, and another voter is lost.
 	needed := w.trusted()[0]
 	w.edit(needed, func(n *keyring.Node) { n.Roles = []keyring.Role{keyring.RoleControl} })
-	voters := &fixedVoters{&electorate{members: map[string]rollout.Voter{}},
+	voters := &fixedVoters{&fakeVoters{members: map[string]rollout.Voter{}},
 		[]rollout.Voter{{ID: w.firstNode.id(), Voter: true}, {ID: needed, Voter: true}, {ID: "n-lost", Voter: true}}}
 	w.failOverTo(func(c *control.Config) { c.Voters = voters })
 	wantKind(t, "the leader's task", w.Provision.FinishOperations(t.Context(), w.view()), fault.Denied, "quorum")
@@ -372,9 +380,9 @@ func TestCascadeOfOlderReleaseIsReportedAndCompleted(t *testing.T) {
 			must.Do(t, w.revoke(t.Context(), iapmeshv1.Cascade_CASCADE_KEEP))
 			w.wantFinished()
 			w.clock.advance(time.Second)
-			w.releaseSome() // before the cascade, so that it does not count
+			w.releaseSome() // releases from before the cascade do not exempt a node
 
-			w.begin(t.Context(), cascade)
+			w.beginCascade(t.Context(), cascade)
 			w.forgetOperations()
 			released := w.releaseSome()
 			before := w.trusted()
@@ -387,7 +395,7 @@ func TestCascadeOfOlderReleaseIsReportedAndCompleted(t *testing.T) {
 			w.wantTrusted(released...)
 			w.wantFinished()
 
-			// Whatever becomes of the released nodes, the cascade stays finished.
+			// The cascade stays finished regardless of later state changes of the released nodes.
 			for _, later := range []keyring.NodeState{keyring.NodeExpired, keyring.NodeActive, keyring.NodeLeft} {
 				w.clock.advance(time.Second)
 				for _, id := range released {
@@ -399,13 +407,13 @@ func TestCascadeOfOlderReleaseIsReportedAndCompleted(t *testing.T) {
 	}
 }
 
-func TestLeaderFinishesConfirmation(t *testing.T) {
+func TestNextLeaderFinishesInterruptedRestoreConfirmation(t *testing.T) {
 	t.Parallel()
-	w := newCrowd(t, 3, 1)
+	w := newLargeMesh(t, 3, 1)
 	must.Do(t, errOf(w.Restores.Restore(t.Context(), "admin/ana", w.signed(w.saved()))))
 	digest := restore.Status(w.view()).ListDigest
 	confirm := func(except ...string) error {
-		return second(w.Restores.ConfirmRestoration(t.Context(), "admin/ana", digest, except, true))
+		return errOf2(w.Restores.ConfirmRestoration(t.Context(), "admin/ana", digest, except, true))
 	}
 	wantRefusals := func() {
 		t.Helper()
@@ -416,8 +424,9 @@ func TestLeaderFinishesConfirmation(t *testing.T) {
 
 	w.interrupt(state.PrefixNode, func() error { return confirm("px-0") })
 	if got := w.Restores.Restoration(w.view()).ListDigest; !slices.Equal(got, digest) || w.view().Keyring.Closed() == nil {
-		t.Errorf("the digest is %x, want %x and a closed mesh", got, digest)
+		t.Errorf("list digest after the interruption = %x, want %x, and the mesh still closed", got, digest)
 	}
+
 	command := fmt.Sprintf("iapmesh confirm --list %x --except %s", digest, w.proxies[0].id())
 	if got := w.warningsWithCode("restoration"); len(got) != 1 || got[0].Command != command {
 		t.Errorf("the warnings are %v, want one with %q", got, command)
@@ -429,8 +438,9 @@ func TestLeaderFinishesConfirmation(t *testing.T) {
 	must.Do(t, w.view().Keyring.Closed())
 	w.wantNodes(keyring.NodeQuarantined, w.proxies[0])
 	w.wantNodes(keyring.NodeActive, w.proxies[1:]...)
+
 	if got := w.auditLog.with(audit.KindAdmin, "open", "yes"); len(got) != 1 || got[0].Actor.Subject != "admin/ana" {
-		t.Errorf("the records of the opening are %v", got)
+		t.Errorf("audit records of reopening the mesh = %v, want one by admin/ana", got)
 	}
 	must.Do(t, confirm(w.proxies[0].id()))
 	wantRefusals()
@@ -438,7 +448,7 @@ func TestLeaderFinishesConfirmation(t *testing.T) {
 
 func TestLeaderFinishesRotationOfSessionKeys(t *testing.T) {
 	t.Parallel()
-	w := newCrowd(t, txn.FullBatch+5, 1)
+	w := newLargeMesh(t, txn.FullBatch+5, 1)
 	w.interrupt(state.PrefixOperation, func() error {
 		return errOf(w.Secrets.RotateSigningKeys(t.Context(), "admin/ana",
 			&iapmeshv1.RotateSigningKeysRequest{Kind: iapmeshv1.SigningKeyKind_SIGNING_KEY_KIND_SESSION}))
@@ -456,14 +466,14 @@ func TestLeaderFinishesRotationOfSessionKeys(t *testing.T) {
 	}
 }
 
-// dueContext has a deadline that is always now, but never ends.
+// dueContext reports the current time as its deadline, but is never cancelled.
 type dueContext struct{ context.Context }
 
 func (dueContext) Deadline() (time.Time, bool) { return time.Now(), true }
 
 func TestSlowRotationAnswersBeforeItsDeadline(t *testing.T) {
 	t.Parallel()
-	w := newCrowd(t, txn.FullBatch+5, 1)
+	w := newLargeMesh(t, txn.FullBatch+5, 1)
 	notAsked := func() (count int) {
 		for _, j := range w.proxies {
 			if !w.view().Keyring.ActiveSessionKey(j.id()).RotateRequested {
@@ -476,10 +486,11 @@ func TestSlowRotationAnswersBeforeItsDeadline(t *testing.T) {
 	kids, _, err := w.Secrets.RotateSigningKeys(dueContext{t.Context()}, "admin/ana",
 		&iapmeshv1.RotateSigningKeysRequest{Kind: iapmeshv1.SigningKeyKind_SIGNING_KEY_KIND_SESSION})
 	if err != nil || len(kids) < len(w.proxies) {
-		t.Fatalf("the answer names %d keys of %d proxies; error: %v", len(kids), len(w.proxies), err)
+		t.Fatalf("RotateSigningKeys returned %d keys for %d proxies (error %v), want a key for every proxy",
+			len(kids), len(w.proxies), err)
 	}
 	if notAsked() == 0 {
-		t.Error("the call went on although its time was up")
+		t.Error("the call requested all rotations itself, want it to return early at its deadline")
 	}
 
 	w.round(true)
@@ -494,11 +505,11 @@ func TestLeaderFinishesForcedRotationOfSSHCAs(t *testing.T) {
 	w := startSSH(t).withRoutes()
 	old := w.view().Keyring.VerifyingKeys(keyring.SigningSSH)
 	w.interrupt(state.PrefixOperation, func() error {
-		return second(w.ssh.RotateSSHCA(txn.WithCaller(t.Context(), "admin/ana"),
+		return errOf2(w.ssh.RotateSSHCA(txn.WithCaller(t.Context(), "admin/ana"),
 			&iapmeshv1.RotateSSHCARequest{Force: true}))
 	})
 
-	w.eventually("that all old CAs are revoked", func() bool {
+	w.eventually("all old SSH CAs are revoked", func() bool {
 		return !slices.ContainsFunc(old, func(k *keyring.SigningKey) bool {
 			return w.view().Keyring.SigningKeys[k.KID].Verifies()
 		})
@@ -517,7 +528,7 @@ func TestLeaderFinishesForcedRotationOfSSHCAs(t *testing.T) {
 
 func TestInterruptedSuspensionAndResumption(t *testing.T) {
 	t.Parallel()
-	w := newCrowd(t, 0, 1)
+	w := newLargeMesh(t, 0, 1)
 	keys := []keyring.ProvisioningSecret{w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.Name = "edge" })}
 	for range 24 {
 		keys = append(keys, w.successor("edge", time.Hour))
@@ -543,7 +554,7 @@ func TestInterruptedSuspensionAndResumption(t *testing.T) {
 	wantSuspended(25)
 	w.wantFinished()
 
-	// The leader does not give access back by itself.
+	// The leader does not continue an interrupted resume, because it never restores access on its own.
 	w.interrupt(state.PrefixOperation, resume)
 	wantSuspended(5)
 	w.wantUnfinished("iapmesh suspend key edge --undo", "still suspended")
@@ -571,12 +582,12 @@ func TestLeaderEndsMembershipsOfRevokedApprover(t *testing.T) {
 		return errOf(w.Provision.Revoke(t.Context(), "admin/ana", &iapmeshv1.RevokeRequest{
 			Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_USER, Value: "okta/bob", EndApproved: true}))
 	})
-	w.eventually("the record of the end", func() bool {
+	w.eventually("the audit log records that the membership was withdrawn", func() bool {
 		return slices.Contains(w.steps(id), "access.withdraw admin/ana one of its approvers, okta/bob, was revoked")
 	})
-	w.wantFor("after the revocation of her approver", 0)
+	w.wantMemberFor("after the revocation of her approver", 0)
 	w.wantFinished()
 	if !state.IsInForce(w.view().AccessRequest(other), w.clock.now()) {
-		t.Error("a membership that somebody else approved has ended")
+		t.Error("a membership that another approver granted has ended, want it still in force")
 	}
 }

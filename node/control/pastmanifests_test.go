@@ -15,12 +15,13 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestEveryConfigurationThatWasInForceIsKnown(t *testing.T) {
+func TestPastResourcesReturnsEveryEarlierConfiguration(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	var all []*iapmeshv1.GetResourcesResponse
-	var times []time.Time // at which each was in force
-	done := func(err error) {
+	var times []time.Time // times[i] is a time at which all[i] was in force
+
+	recordConfig := func(err error) {
 		t.Helper()
 		must.Do(t, err)
 		w.clock.advance(time.Second)
@@ -29,15 +30,16 @@ func TestEveryConfigurationThatWasInForceIsKnown(t *testing.T) {
 		all, times = append(all, now), append(times, w.clock.now())
 		w.clock.advance(time.Second)
 	}
-	set := func(yaml string) { done(second(w.Apply(t.Context(), "admin/ana", apply(t, yaml)))) }
+	set := func(yaml string) { recordConfig(errOf2(w.Apply(t.Context(), "admin/ana", apply(t, yaml)))) }
+
 	set(zones("inner", "outer"))
 	saved := w.saved()
 	set(app)
-	done(second(w.Delete(t.Context(), "admin/ana", resource.Ref{Kind: "Route", Name: "app"}))) // the first one again
+	recordConfig(errOf2(w.Delete(t.Context(), "admin/ana", resource.Ref{Kind: "Route", Name: "app"}))) // returns to the first configuration
 	set("kind: Zone\nname: inner\nparents: [outer]\n")
 	set(zones("more"))
-	_, _, err := w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved)) // and again
-	done(err)
+	_, _, err := w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved)) // returns to the first configuration again
+	recordConfig(err)
 	w.confirm()
 	set(app + zones("last"))
 
@@ -46,24 +48,27 @@ func TestEveryConfigurationThatWasInForceIsKnown(t *testing.T) {
 			&iapmeshv1.GetResourcesRequest{ManifestDigest: want.ManifestDigest, At: state.Stamp(times[i])})
 		must.Do(t, err)
 		if d := cmp.Diff(want.Hashes, got.Hashes, protocmp.Transform()); d != "" || len(got.Resources) != len(want.Resources) {
-			t.Errorf("configuration %d: %s", i, d)
+			t.Errorf("past configuration %d has different resources (-want +got):\n%s", i, d)
 		}
 		from, until := state.Time(got.Manifest.At), state.Time(got.ReplacedAt)
 		if from.After(times[i]) || i > 0 && from.Before(times[i-1]) || until.IsZero() != (i == len(all)-1) ||
 			i < len(all)-1 && (until.Before(times[i]) || until.After(times[i+1])) {
-			t.Errorf("configuration %d was in force at %v, not from %v to %v", i, times[i], from, until)
+			t.Errorf("configuration %d was in force at %v, but is reported as in force from %v to %v",
+				i, times[i], from, until)
 		}
 	}
+
 	for want, digest := range map[fault.Kind][]byte{fault.NotFound: bytes.Repeat([]byte{1}, 32), fault.Invalid: {1}} {
 		if _, err := w.PastResources(t.Context(), &iapmeshv1.GetResourcesRequest{ManifestDigest: digest}); !fault.Is(err, want) {
-			t.Errorf("digest %x: %v", digest, err)
+			t.Errorf("PastResources with digest %x: got error %v, want %v", digest, err, want)
 		}
 	}
+
 	past, _, err := w.engine.List(t.Context(), state.PrefixPastManifest)
 	must.Do(t, err)
 	if size := len(past[1].Key) + len(past[1].Value); size > 200 {
-		t.Errorf("the change of one resource takes %d bytes", size)
+		t.Errorf("the history entry for a change of one resource takes %d bytes, want at most 200", size)
 	} else {
-		t.Log(size, "bytes")
+		t.Logf("the history entry for a change of one resource takes %d %s", size, "bytes")
 	}
 }

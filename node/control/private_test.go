@@ -27,23 +27,23 @@ func private(r *iapmeshv1.IssueKeyRequest) {
 	r.Private, r.Grants, r.Regions, r.RouteSelector = true, nil, []string{"plant"}, "echo"
 }
 
-func (w *regionWorld) tryIssue(adjust func(*iapmeshv1.IssueKeyRequest)) error {
+func (w *regionFixture) tryIssue(adjust func(*iapmeshv1.IssueKeyRequest)) error {
 	req := &iapmeshv1.IssueKeyRequest{PublicKey: public(newKey(w.t)), Name: "another"}
 	private(req)
 	adjust(req)
-	return second2(w.Provision.IssueKey(w.t.Context(), "admin/ana", req))
+	return errorOf3(w.Provision.IssueKey(w.t.Context(), "admin/ana", req))
 }
 
-func (w *regionWorld) tryJoin(key keyring.ProvisioningSecret, name, region string) (*joiner, error) {
+func (w *regionFixture) tryJoin(key keyring.ProvisioningSecret, name, region string) (*joiner, error) {
 	j := newJoiner(w.t, key, name, region)
 	j.body.Features = feature.All().Names()
 	if _, err := w.Provision.Join(w.t.Context(), j.attempt()); err != nil {
 		return nil, err
 	}
-	return j, second(w.Provision.Confirm(w.t.Context(), j.id()))
+	return j, errOf2(w.Provision.Confirm(w.t.Context(), j.id()))
 }
 
-func (w *regionWorld) inPlant(key keyring.ProvisioningSecret, name string) *joiner {
+func (w *regionFixture) inPlant(key keyring.ProvisioningSecret, name string) *joiner {
 	w.t.Helper()
 	j, err := w.tryJoin(key, name, "plant")
 	must.Do(w.t, err)
@@ -53,13 +53,15 @@ func (w *regionWorld) inPlant(key keyring.ProvisioningSecret, name string) *join
 type decision int
 
 const (
-	allowed decision = iota + 1 // its row in rpctable has Private
-	refused                     // by the interceptor
-	// Another server has it, which admits only control nodes or aggregators, or treats all proxies alike.
+	allowed decision = iota + 1 // the RPC's row in rpctable has Private set
+	refused                     // the interceptor rejects the call
+	// The RPC belongs to another server, which either admits only control nodes or aggregators, or treats all
+	// proxies alike.
 	elsewhere
 )
 
-// decidedForPrivateNodes has every call that is not for administrators.
+// decidedForPrivateNodes says whether a private node may call an RPC. It lists every RPC that is not for
+// administrators.
 var decidedForPrivateNodes = map[string]decision{
 	"MeshService/Confirm": allowed, "MeshService/Renew": allowed, "MeshService/Leave": allowed,
 	"MeshService/Follow": allowed, "MeshService/Report": allowed, "MeshService/AnnounceSigningKey": allowed,
@@ -85,10 +87,11 @@ var decidedForPrivateNodes = map[string]decision{
 	"NodeTrafficService/GetNodeTraffic": elsewhere,
 }
 
-func TestEveryCallIsDecidedForPrivateNodes(t *testing.T) {
+func TestEveryRPCHasPrivateNodeAccessRule(t *testing.T) {
 	t.Parallel()
 	w := startRegions(t)
 	plant, eu := w.inPlant(w.issue(private), "plant-1"), w.proxyIn("eu-west", "eu-1")
+
 	check := func(m protoreflect.MethodDescriptor) {
 		name := string(m.Parent().Name() + "/" + m.Name())
 		switch d := decidedForPrivateNodes[name]; {
@@ -98,12 +101,13 @@ func TestEveryCallIsDecidedForPrivateNodes(t *testing.T) {
 		case d == allowed:
 			must.Do(t, w.call(plant.id(), name, nil))
 		case m.IsStreamingClient() || m.IsStreamingServer():
-			t.Errorf("%s: no interceptor refuses a stream", name)
+			t.Errorf("%s is listed as refused, but it is a streaming RPC and no interceptor rejects streams", name)
 		default:
 			wantKind(t, name, w.call(plant.id(), name, nil), fault.Denied, "is private")
 			must.Do(t, w.call(eu.id(), name, nil))
 		}
 	}
+
 	protoregistry.GlobalFiles.RangeFilesByPackage("iapmesh.v1", func(f protoreflect.FileDescriptor) bool {
 		for i := range f.Services().Len() {
 			for methods, j := f.Services().Get(i).Methods(), 0; j < methods.Len(); j++ {
@@ -113,25 +117,27 @@ func TestEveryCallIsDecidedForPrivateNodes(t *testing.T) {
 		return true
 	})
 
-	must.Do(t, second(w.Apply(t.Context(), "admin/ana", apply(t, restoredYAML))))
-	_, err := w.server(as(plant), nil).RenewSession(t.Context(),
+	must.Do(t, errOf2(w.Apply(t.Context(), "admin/ana", apply(t, restoredYAML))))
+	_, err := w.server(callerIs(plant), nil).RenewSession(t.Context(),
 		&iapmeshv1.RenewSessionRequest{Host: "other.example.com"})
 	wantKind(t, "a renewal on another host", err, fault.Denied, "has no route on host")
 }
 
-func TestAPrivateKeyHasANarrowScope(t *testing.T) {
+func TestPrivateKeyIsLimitedToItsRegionAndRoutes(t *testing.T) {
 	t.Parallel()
 	w := startRegions(t)
 	type request = iapmeshv1.IssueKeyRequest
+
 	old := w.joined(w.boot, "old", "eu-west")
 	w.wantOutdated("beside 0.2", w.tryIssue(func(*request) {}), "feature private-nodes", "old")
 	w.revokeNode(old)
 	eu := w.proxyIn("eu-west", "eu-1")
+
 	for says, adjust := range map[string]func(*request){
 		"specify the routes":   func(r *request) { r.RouteSelector = "" },
 		"specify the region":   func(r *request) { r.Regions = nil },
 		"combined with grants": func(r *request) { r.Grants = []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY} },
-		"grants: at least one": func(r *request) { r.Private = false }, // as a leader of 0.2 reads it
+		"grants: at least one": func(r *request) { r.Private = false }, // this is how a leader of release 0.2 reads the request
 	} {
 		wantKind(t, says, w.tryIssue(adjust), fault.Invalid, says)
 	}
@@ -139,7 +145,8 @@ func TestAPrivateKeyHasANarrowScope(t *testing.T) {
 		fault.Denied, "in region eu-west is not private")
 
 	first := w.issue(private)
-	wantKind(t, "an ordinary node", second(w.tryJoin(w.boot, "px", "plant")), fault.Denied, "region plant is private")
+	wantKind(t, "an ordinary node", errOf2(w.tryJoin(w.boot, "px", "plant")), fault.Denied, "region plant is private")
+
 	next, err := keyring.GenerateKey(w.pin, nil)
 	must.Do(t, err)
 	_, _, _, err = w.Provision.RotateKey(t.Context(), "admin/ana",
@@ -147,30 +154,34 @@ func TestAPrivateKeyHasANarrowScope(t *testing.T) {
 	must.Do(t, err)
 	plant := w.inPlant(next, "plant-1")
 	if !w.key(next.ID()).Private || !w.node(plant).Private || w.node(eu).Private {
-		t.Error("a successor and its node are not private, or another node is")
+		t.Error("want the successor key and its node private, and the eu-west proxy not private; at least one flag is wrong")
 	}
+
 	ordinary := w.issue(func(r *request) { r.RouteSelector = "echo" })
-	wantKind(t, "rebind", second(w.Provision.RebindNode(t.Context(),
+	wantKind(t, "rebind", errOf2(w.Provision.RebindNode(t.Context(),
 		&iapmeshv1.RebindNodeRequest{Node: "plant-1", Key: ordinary.ID()})), fault.Denied, "both be private")
-	wantKind(t, "add a role", second(w.Provision.AddNodeRole(t.Context(),
+	wantKind(t, "add a role", errOf2(w.Provision.AddNodeRole(t.Context(),
 		&iapmeshv1.AddNodeRoleRequest{Node: "plant-1", Role: iapmeshv1.Role_ROLE_AGGREGATOR})),
 		fault.Invalid, "is private")
-	wantKind(t, "rotator", second(w.Provision.ScheduleKey(t.Context(), &iapmeshv1.ScheduleKeyRequest{
+	wantKind(t, "rotator", errOf2(w.Provision.ScheduleKey(t.Context(), &iapmeshv1.ScheduleKeyRequest{
 		Key: ordinary.ID(), Rotator: "plant-1", RotateEvery: durationpb.New(time.Hour)})), fault.Invalid, "is private")
 }
 
-func TestRevokingAPrivateNodeReplacesOnlyItsOwnSecrets(t *testing.T) {
+func TestRevokingPrivateNodeRotatesOnlyItsOwnGroup(t *testing.T) {
 	t.Parallel()
 	w := startRegions(t)
 	key := w.issue(private)
 	stolen, other := w.inPlant(key, "plant-1"), w.inPlant(key, "plant-2")
 	w.settled()
+
 	before := maps.Clone(w.view().Keyring.Groups)
 	for name := range before {
 		if w.opens(stolen, name) != (name == plantGroup) {
-			t.Errorf("it opens %s: %v", name, w.opens(stolen, name))
+			t.Errorf("the private node can decrypt group %s = %v, want true only for its own group",
+				name, w.opens(stolen, name))
 		}
 	}
+
 	affinity := func() []byte {
 		value, err := seal.Member{Node: other.id(), Key: other.sealing}.Open(w.view().Keyring, plantGroup,
 			keyring.SecretAffinity)
@@ -178,23 +189,26 @@ func TestRevokingAPrivateNodeReplacesOnlyItsOwnSecrets(t *testing.T) {
 		return value
 	}
 	known := affinity()
+
 	w.revokeNode(stolen)
-	w.eventually("a new key for its group", func() bool { return !w.opens(stolen, plantGroup) })
+	w.eventually("the private node's group has a new key", func() bool { return !w.opens(stolen, plantGroup) })
 	must.Do(t, w.Secrets.ReconcileGroups(t.Context(), w.view()))
+
 	for name, group := range w.view().Keyring.Groups {
 		if name != plantGroup && group.Version != before[name].Version {
-			t.Errorf("recipient group %s has a new key", name)
+			t.Errorf("recipient group %s has a new key, want only the private node's group rotated", name)
 		}
 	}
 	if slices.Equal(known, affinity()) {
-		t.Error("the thief still has the key for affinity")
+		t.Error("the affinity key is unchanged after the revocation, want a key that the revoked node does not know")
 	}
 }
 
-func TestAPrivateRegionNeedsItsOwnCopyOfASecret(t *testing.T) {
+func TestPrivateRegionNeedsOwnCopyOfSecret(t *testing.T) {
 	t.Parallel()
 	w := startRegions(t)
 	w.inPlant(w.issue(private), "plant-1")
+
 	wantWarning := func(when, region, want string) {
 		t.Helper()
 		applied, err := w.Apply(t.Context(), "admin/ana", apply(t, strings.Replace(restoredYAML, `:1"}]`,
@@ -205,6 +219,7 @@ func TestAPrivateRegionNeedsItsOwnCopyOfASecret(t *testing.T) {
 			t.Errorf("%s: warnings %q, want %q", when, got, want)
 		}
 	}
+
 	const command = "set secret orders --region plant --routes 'echo'"
 	wantWarning("without a copy", "plant", command)
 	must.Do(t, w.setSecret("orders", []byte("for all")))

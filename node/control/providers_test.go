@@ -35,17 +35,19 @@ upstreams: [{url: "http://a:1"}]
 secret_headers: {Authorization: logs-key}
 `
 
-func TestApplyWarnsOfAProviderAtWhichNobodyCanSignIn(t *testing.T) {
+func TestApplyWarnsOfUnreachableProviderAndMissingSecrets(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	w.config.CheckProvider = func(ctx context.Context, p *resource.IdentityProvider, hosts []string) []string {
 		if _, limited := ctx.Deadline(); !limited || p.OIDC.ClientID != "c" || !slices.Contains(hosts, "auth.example.com") {
-			t.Errorf("asked for %+v at %q", p, hosts)
+			t.Errorf("CheckProvider called with %+v and hosts %q, want client ID c, host auth.example.com and a deadline",
+				p, hosts)
 		}
 		return []string{"it does not answer"}
 	}
 	w.Controller = control.New(w.config)
 	w.start()
+
 	applied, err := w.Apply(t.Context(), "admin/ana", apply(t, provider))
 	must.Do(t, err)
 	if diff := cmp.Diff([]string{"IdentityProvider/okta: it does not answer",
@@ -64,79 +66,86 @@ func TestApplyWarnsOfAProviderAtWhichNobodyCanSignIn(t *testing.T) {
 	applied, err = w.Apply(t.Context(), "admin/ana", apply(t, provider))
 	must.Do(t, err)
 	if len(applied.Warnings) != 1 {
-		t.Errorf("with its secret: %q", applied.Warnings)
+		t.Errorf("warnings after setting the secrets = %q, want only the provider warning", applied.Warnings)
 	}
+
 	applied, err = w.Apply(t.Context(), "admin/ana", apply(t, zones("finance")))
 	must.Do(t, err)
 	if len(applied.Warnings) != 0 {
-		t.Errorf("without a provider among the files: %q", applied.Warnings)
+		t.Errorf("warnings for an apply without a provider = %q, want none", applied.Warnings)
 	}
 }
 
-func TestASecretIsDeletedOnceNothingRefersToIt(t *testing.T) {
+func TestDeleteSecretFailsWhileReferenced(t *testing.T) {
 	t.Parallel()
 	w := start(t)
-	must.Do(t, second(w.Apply(t.Context(), "admin/ana", apply(t, provider))))
+	must.Do(t, errOf2(w.Apply(t.Context(), "admin/ana", apply(t, provider))))
+
 	for name, by := range map[string]string{"okta-client": "IdentityProvider/okta", "okta-signals": "IdentityProvider/okta",
 		"logs-key": "Route/logs"} {
-		must.Do(t, second(w.Secrets.SetSecret(t.Context(), "admin/ana", name, []byte("s"))))
+		must.Do(t, errOf2(w.Secrets.SetSecret(t.Context(), "admin/ana", name, []byte("s"))))
 		_, err := w.DeleteSecret(t.Context(), "admin/ana", name)
 		wantKind(t, name, err, fault.Conflict, by+" refers to it")
 	}
-	must.Do(t, second(w.Delete(t.Context(), "admin/ana", resource.Ref{Kind: "Route", Name: "logs"})))
-	must.Do(t, second(w.DeleteSecret(t.Context(), "admin/ana", "logs-key")))
+
+	must.Do(t, errOf2(w.Delete(t.Context(), "admin/ana", resource.Ref{Kind: "Route", Name: "logs"})))
+	must.Do(t, errOf2(w.DeleteSecret(t.Context(), "admin/ana", "logs-key")))
 	if w.view().Keyring.Secrets[keyring.GroupProxies+"/"+keyring.UserSecret("logs-key")] != nil {
-		t.Error("it is still there")
+		t.Error("the secret logs-key still exists after DeleteSecret")
 	}
-	// The mesh's own secrets are out of reach.
+
+	// The mesh's internal secrets cannot be deleted.
 	for _, name := range []string{"logs-key", keyring.SecretHandoff, "../" + keyring.SecretHandoff} {
 		_, err := w.DeleteSecret(t.Context(), "admin/ana", name)
 		wantKind(t, name, err, fault.NotFound, "there is no secret")
 	}
 }
 
-func TestApplyWarnsOfAPlatformWithoutKeys(t *testing.T) {
+func TestApplyReturnsWarningsFromServiceCheck(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	w.config.CheckService = func(_ context.Context, s *resource.Service) []string { return []string{"asked for " + s.Name} }
 	w.Controller = control.New(w.config)
 	w.start()
+
 	applied, err := w.Apply(t.Context(), "admin/ana", apply(t, "kind: Service\nname: job\n---\nkind: Zone\nname: job\n"))
 	must.Do(t, err)
 	if !slices.Equal(applied.Warnings, []string{"Service/job: asked for job"}) {
-		t.Errorf("warnings: %q", applied.Warnings)
+		t.Errorf("warnings = %q, want only the result of CheckService for Service/job", applied.Warnings)
 	}
 }
 
-func TestTheLeaderMakesTheKeyForSAMLOnce(t *testing.T) {
+func TestLeaderGeneratesSAMLKeyOnce(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	web := w.joined(w.boot, "web-1", "eu-west")
-	there := func() bool {
+	hasSAMLKey := func() bool {
 		return w.view().Keyring.Secrets[keyring.GroupProxies+"/"+keyring.SecretSAML] != nil
 	}
-	if there() {
-		t.Error("there is a key, but no provider that needs one")
+	if hasSAMLKey() {
+		t.Error("a SAML key exists before any SAML provider is configured, want none")
 	}
+
 	corp := apply(t, `
 kind: IdentityProvider
 name: corp
 saml: {metadata_url: "https://sso.example.com/metadata"}
 `)
-	must.Do(t, second(w.Apply(t.Context(), "admin/ana", corp)))
-	w.eventually("a key for SAML", there)
+	must.Do(t, errOf2(w.Apply(t.Context(), "admin/ana", corp)))
+	w.eventually("a key for SAML", hasSAMLKey)
 	made := w.secret(web, keyring.SecretSAML)
 	if _, err := tls.X509KeyPair(made, made); err != nil {
-		t.Error(err)
+		t.Errorf("the generated SAML secret is not a valid key pair: %v", err)
 	}
-	// An administrator's own stays.
+
+	// The leader does not replace a key that an administrator has set.
 	_, err := w.Secrets.SetSecret(t.Context(), "admin/ana", "saml", []byte("mine"))
 	wantKind(t, "a secret that is no key", err, fault.Invalid, "private key and its certificate")
 	mine := append(made, '\n')
-	must.Do(t, second(w.Secrets.SetSecret(t.Context(), "admin/ana", "saml", mine)))
-	must.Do(t, second(w.Apply(t.Context(), "admin/ana", apply(t, provider))))
+	must.Do(t, errOf2(w.Secrets.SetSecret(t.Context(), "admin/ana", "saml", mine)))
+	must.Do(t, errOf2(w.Apply(t.Context(), "admin/ana", apply(t, provider))))
 	w.settled()
 	if got := w.secret(web, keyring.SecretSAML); !bytes.Equal(got, mine) {
-		t.Errorf("the key is %.20q", got)
+		t.Errorf("SAML key = %.20q, want the key that the administrator set", got)
 	}
 }

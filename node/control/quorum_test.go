@@ -13,45 +13,49 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// A voter whose machine is dead keeps its record for a day: it does not stand for one that is taken away
-// meanwhile.
-func TestASilentVoterIsNoneOfTheQuorumThatRemains(t *testing.T) {
+// A dead voter keeps its node record for a day. During that time it must not count towards the quorum that
+// would remain if another voter were removed.
+func TestSilentVoterDoesNotCountTowardsRemainingQuorum(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
-	e := &electorate{members: map[string]rollout.Voter{}}
+	w := newFixture(t)
+	e := &fakeVoters{members: map[string]rollout.Voter{}}
 	must.Do(t, e.set(w.firstNode.id(), "127.0.0.1:1", true))
 	w.configure(func(c *control.Config) { c.Voters, c.PromoteAfter = e, 100*time.Hour })
 	w.start()
+
 	key := w.issue(
 		func(r *iapmeshv1.IssueKeyRequest) { r.Grants = []iapmeshv1.Role{iapmeshv1.Role_ROLE_CONTROL} })
 	lives, dies := w.joined(key, "lives", "us-east", iapmeshv1.Role_ROLE_CONTROL), w.joined(w.boot, "dies",
 		"ap-south", iapmeshv1.Role_ROLE_CONTROL)
 	for _, j := range []*joiner{lives, dies} {
-		w.eventually("a follower", func() bool { member, _ := e.votes(j); return member })
+		w.eventually("the node is a Raft member", func() bool { member, _ := e.votes(j); return member })
 		must.Do(t, e.set(j.id(), "127.0.0.1:9", true))
 	}
+
 	attempts := map[string]func() error{
 		"revoke": func() error { _, err := w.revoke(onNode, "lives", false); return err },
 		"revoke its key": func() error {
-			return fourth(w.Provision.RevokeKey(t.Context(), "admin/ana",
+			return errOf4(w.Provision.RevokeKey(t.Context(), "admin/ana",
 				&iapmeshv1.RevokeKeyRequest{Key: key.ID(), Cascade: iapmeshv1.Cascade_CASCADE_QUARANTINE}))
 		},
 		"quarantine": func() error {
-			return second(w.Provision.QuarantineNode(txn.WithCaller(t.Context(), "admin/ana"),
+			return errOf2(w.Provision.QuarantineNode(txn.WithCaller(t.Context(), "admin/ana"),
 				&iapmeshv1.QuarantineNodeRequest{Node: "lives", Reason: "odd"}))
 		},
 		"remove": func() error {
-			return second(w.Provision.RemoveNode(txn.WithCaller(t.Context(), "admin/ana"),
+			return errOf2(w.Provision.RemoveNode(txn.WithCaller(t.Context(), "admin/ana"),
 				&iapmeshv1.RemoveNodeRequest{Node: "lives"}))
 		},
-		"leave": func() error { return second(w.Provision.Leave(t.Context(), lives.id())) },
+		"leave": func() error { return errOf2(w.Provision.Leave(t.Context(), lives.id())) },
 	}
+
 	for what, attempt := range attempts {
 		wantKind(t, what+", before this leader has heard anybody", attempt(), fault.Unavailable, "cannot tell yet")
 	}
+
 	w.allNodesReport()
 	if blast, err := w.blastRadius("lives"); err != nil || blast.Refusal != "" {
-		t.Errorf("as soon as it has heard them: %v, %v", blast, err)
+		t.Errorf("preview after all voters have reported = %v, %v; want no refusal", blast, err)
 	}
 
 	w.clock.advance(keyring.LiveWithin + time.Second)
@@ -60,6 +64,7 @@ func TestASilentVoterIsNoneOfTheQuorumThatRemains(t *testing.T) {
 	for what, attempt := range attempts {
 		wantKind(t, what, attempt(), fault.Denied, says)
 	}
+
 	blast, err := w.blastRadius("lives")
 	must.Do(t, err)
 	_, ofKey, err := w.Provision.PreviewKeyRevocation(t.Context(), "admin/ana",
@@ -69,17 +74,18 @@ func TestASilentVoterIsNoneOfTheQuorumThatRemains(t *testing.T) {
 		wantKind(t, "the dry run of the "+what, fault.New(fault.Denied, "%s", refusal), fault.Denied, says)
 	}
 
-	// The way out: the silent one is taken out; or it is back.
+	// To recover, remove the silent voter, or bring a voter back.
 	_, err = w.Provision.RemoveNode(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.RemoveNodeRequest{Node: "dies", Reason: "scrapped"})
 	must.Do(t, err)
-	w.eventually("its removal", func() bool { member, _ := e.votes(dies); return !member })
+	w.eventually("the silent voter is removed from Raft", func() bool { member, _ := e.votes(dies); return !member })
 	wantKind(t, "one of two", attempts["revoke"](), fault.Denied,
 		"leave 1 live, but quorum requires 2; add control nodes first")
+
 	back := w.joined(w.boot, "back", "ap-south", iapmeshv1.Role_ROLE_CONTROL)
-	w.eventually("a follower", func() bool { member, _ := e.votes(back); return member })
+	w.eventually("the replacement node is a Raft member", func() bool { member, _ := e.votes(back); return member })
 	must.Do(t, e.set(back.id(), "127.0.0.1:9", true))
 	w.allNodesReport()
 	must.Do(t, attempts["revoke"]())
-	w.eventually("its removal", func() bool { member, _ := e.votes(lives); return !member })
+	w.eventually("the revoked node is removed from Raft", func() bool { member, _ := e.votes(lives); return !member })
 }

@@ -37,8 +37,8 @@ import (
 	v1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// callsWithoutRecord are the RPCs that have no case in recordedCalls, by the reason. Those that read must not
-// commit.
+// callsWithoutRecord lists the RPCs that have no case in recordedCalls, keyed by the reason. The RPCs under
+// "reads" must not commit.
 var callsWithoutRecord = map[string]string{
 	"reads": `GetStatus WatchStatus ListMembers WatchRollout ListKeys GetKey ListSigningKeys GetResources
 		ListConfigChanges GetConfigChange
@@ -46,25 +46,25 @@ var callsWithoutRecord = map[string]string{
 		ListAcceptedLosses ListAuthorities ListRecipientGroups GetGossipRing GetSSHCA GetRestoration ListSessions
 		ListAccess ListMemberships ListLastOpened Diagnose CheckNode CheckNetwork ProbeControlNodes Locate
 		AnnounceRestore BeforeVote CheckJoin ListConsents ListConnections ListNodeConnections GetNodeTraffic`,
-	"no call of the leader; TestEndConnection has it": "EndConnection EndNodeConnection",
-	"serves the audit log itself":                     "Ship Query Fetch Summarize CheckIndex ListRanges FetchRanges",
-	"upkeep of a node that has joined":                "Confirm Renew AnnounceSigningKey Report Follow",
-	"keeps the sign-ins that proxies record":          "KeepSignIn RenewSession UseGrant",
-	"changes the state only by Revoke":                "ServeProvider",
-	"as EndSession; TestMCPConsents has its record":   "EndConsent",
-	"hands the request to RelayJoin":                  "Join",
-	"hands the denial to CommitDenial":                "Deny",
-	"no call of the leader; records before reading":   "ReadRecording RecordReading",
-	"changes the state only by CloseAuditLog":         "MembershipStatus",
+	"no call of the leader; TestEndConnection has it":                    "EndConnection EndNodeConnection",
+	"serves the audit log itself":                                        "Ship Query Fetch Summarize CheckIndex ListRanges FetchRanges",
+	"upkeep of a node that has joined":                                   "Confirm Renew AnnounceSigningKey Report Follow",
+	"keeps the sign-ins that proxies record":                             "KeepSignIn RenewSession UseGrant",
+	"changes the state only by Revoke":                                   "ServeProvider",
+	"as EndSession; TestMCPConsentsCanBeListedAndRevoked has its record": "EndConsent",
+	"hands the request to RelayJoin":                                     "Join",
+	"hands the denial to CommitDenial":                                   "Deny",
+	"no call of the leader; records before reading":                      "ReadRecording RecordReading",
+	"changes the state only by CloseAuditLog":                            "MembershipStatus",
 }
 
-// callWorld makes calls through the handlers that gRPC uses.
-type callWorld struct {
-	*world
+// rpcFixture makes calls through the same handlers that gRPC uses.
+type rpcFixture struct {
+	*fixture
 	log      *fullLog
-	voters   *electorate
+	voters   *fakeVoters
 	handlers map[string]func(context.Context, proto.Message) error
-	commits  atomic.Int64 // that calls have made
+	commits  atomic.Int64 // number of commits made by RPCs
 }
 
 // countCommits counts the commits that have a caller. The leader's own tasks have none.
@@ -97,10 +97,10 @@ func (s oneRequest) RecvMsg(into any) error {
 	return nil
 }
 
-func (w *callWorld) RegisterService(desc *grpc.ServiceDesc, server any) {
+func (w *rpcFixture) RegisterService(desc *grpc.ServiceDesc, server any) {
 	for _, m := range desc.Methods {
 		w.handlers[m.MethodName] = func(ctx context.Context, req proto.Message) error {
-			return second(m.Handler(server, ctx, oneRequest{req: req}.RecvMsg, nil))
+			return errOf2(m.Handler(server, ctx, oneRequest{req: req}.RecvMsg, nil))
 		}
 	}
 	for _, s := range desc.Streams {
@@ -123,9 +123,9 @@ func (noSignIns) Export(context.Context) (iter.Seq2[store.Entry, error], error) 
 	return func(func(store.Entry, error) bool) {}, nil
 }
 
-func startCalls(t *testing.T) *callWorld {
+func startCalls(t *testing.T) *rpcFixture {
 	t.Helper()
-	w := &callWorld{world: newWorld(t), voters: &electorate{members: map[string]rollout.Voter{}},
+	w := &rpcFixture{fixture: newFixture(t), voters: &fakeVoters{members: map[string]rollout.Voter{}},
 		handlers: map[string]func(context.Context, proto.Message) error{}}
 	w.log = w.withFullLog()
 	must.Do(t, w.voters.set(w.firstNode.id(), "127.0.0.1:1", true))
@@ -134,7 +134,7 @@ func startCalls(t *testing.T) *callWorld {
 	})
 	w.start().runs(w.firstNode, feature.All().Names())
 	w.Register(w, control.Local{Members: func() []*v1.Member { return nil }})
-	mesh := w.server(as(w.firstNode), nil)
+	mesh := w.server(callerIs(w.firstNode), nil)
 	mesh.SignIns = noSignIns{}
 	v1.RegisterMeshServiceServer(w, mesh)
 	v1.RegisterOwnerRecoveryServiceServer(w, mesh)
@@ -149,30 +149,31 @@ func startCalls(t *testing.T) *callWorld {
 	return w
 }
 
-// newcomer has all features, and a key for its role.
-func (w *callWorld) newcomer(name string, role v1.Role) *joiner {
+// newcomer returns a node that has not joined yet. It supports all features and has a provisioning key for
+// its role.
+func (w *rpcFixture) newcomer(name string, role v1.Role) *joiner {
 	key := w.issue(func(r *v1.IssueKeyRequest) { r.Name, r.Grants, r.MaxUses = name, []v1.Role{role}, proto.Uint32(2) })
 	j := newJoiner(w.t, key, name, "eu-west", role)
 	j.body.Features = feature.All().Names()
 	return j
 }
 
-func (w *callWorld) member(name string, role v1.Role) *joiner {
+func (w *rpcFixture) member(name string, role v1.Role) *joiner {
 	j := w.newcomer(name, role)
-	must.Do(w.t, second(w.Provision.Join(w.t.Context(), j.attempt())))
-	must.Do(w.t, second(w.Provision.Confirm(w.t.Context(), j.id())))
+	must.Do(w.t, errOf2(w.Provision.Join(w.t.Context(), j.attempt())))
+	must.Do(w.t, errOf2(w.Provision.Confirm(w.t.Context(), j.id())))
 	return j
 }
 
 // recordedCall is one use of an RPC. The cases run in order, in one mesh.
 type recordedCall struct {
-	rpc, action string // of its record; empty: a join
-	works       bool   // while the audit log has no room
+	rpc, action   string // action is the action of the expected audit record; it is empty for a join
+	worksWhenFull bool   // whether the call succeeds while the audit log is full
 	// prepare returns the request, or a func(context.Context) error if the call needs more than one message.
 	prepare func() any
 }
 
-func recordedCalls(w *callWorld) []recordedCall {
+func recordedCalls(w *rpcFixture) []recordedCall {
 	t := w.t
 	const proxy, aggregator = v1.Role_ROLE_PROXY, v1.Role_ROLE_AGGREGATOR
 	with := func(req proto.Message) func() any { return func() any { return req } }
@@ -187,7 +188,7 @@ func recordedCalls(w *callWorld) []recordedCall {
 	}
 	awaiting := func(name string, role v1.Role) func() any {
 		return func() any {
-			must.Do(t, third(w.Provision.IssueKey(t.Context(), "admin/bob", issue(name, role, true)().(*v1.IssueKeyRequest))))
+			must.Do(t, errOf3(w.Provision.IssueKey(t.Context(), "admin/bob", issue(name, role, true)().(*v1.IssueKeyRequest))))
 			return &v1.ApproveKeyRequest{Key: name}
 		}
 	}
@@ -260,8 +261,8 @@ func recordedCalls(w *callWorld) []recordedCall {
 		{"ReleaseNode", "node.release", false, with(&v1.ReleaseNodeRequest{Node: "px"})},
 		{"AddNodeRole", "node.add-role", true, with(&v1.AddNodeRoleRequest{Node: "founder", Role: aggregator})},
 		{"Leave", "node.leave", true, func() any {
-			server := w.server(as(w.member("leaves", proxy)), nil)
-			return func(ctx context.Context) error { return second(server.Leave(ctx, &v1.LeaveRequest{})) }
+			server := w.server(callerIs(w.member("leaves", proxy)), nil)
+			return func(ctx context.Context) error { return errOf2(server.Leave(ctx, &v1.LeaveRequest{})) }
 		}},
 
 		{"Revoke", "revoke.user", true, with(revoke(v1.RevokeTarget_REVOKE_TARGET_USER, "okta/eve"))},
@@ -279,7 +280,7 @@ func recordedCalls(w *callWorld) []recordedCall {
 		{"EndSession", "revoke.session", true, with(&v1.EndSessionRequest{SessionId: "sid-2"})},
 		{"CommitDenial", "revoke.session", true,
 			with(&v1.CommitDenialRequest{Denial: w.signedDenial(w.admin, keyring.DenySession, "sid-3", nil)})},
-		{"HandIn", "revoke.session", true, with(handIn(&control.Forgotten{Until: store.Revision{Epoch: 1, Index: 1},
+		{"HandIn", "revoke.session", true, with(handInRequest(&control.Forgotten{Until: store.Revision{Epoch: 1, Index: 1},
 			Denials: []keyring.Denial{{Kind: keyring.DenySession, Value: "sid-4"}}}))},
 		{"SettleLostCommits", "history.settle", false, with(&v1.SettleLostCommitsRequest{})},
 
@@ -299,7 +300,7 @@ func recordedCalls(w *callWorld) []recordedCall {
 		{"RotateGossipKey", "rotation.force", true, with(&v1.RotateGossipKeyRequest{Force: true})},
 		{"RotateSigningKeys", "signing-key.rotate", true, with(&v1.RotateSigningKeysRequest{})},
 		{"RotateSSHCA", "ssh-ca.rotate", true, func() any {
-			ssh := &sshWorld{regionWorld: &regionWorld{world: w.world}}
+			ssh := &sshFixture{regionFixture: &regionFixture{fixture: w.fixture}}
 			w.Register(ssh, control.Local{})
 			must.Do(t, ssh.applyRoute("home", "eu-west"))
 			ssh.ca("home")
@@ -312,12 +313,12 @@ func recordedCalls(w *callWorld) []recordedCall {
 		{"Save", "snapshot.save", false, with(&v1.SaveRequest{})},
 		{"Restore", "snapshot.restore", false, func() any {
 			in := w.signed(w.saved())
-			return func(ctx context.Context) error { return third(w.Restores.Restore(ctx, "admin/ana", in)) }
+			return func(ctx context.Context) error { return errOf3(w.Restores.Restore(ctx, "admin/ana", in)) }
 		}},
 		{"ReportDenials", "snapshot.report-denials", true, func() any {
-			req := tells(t, w.firstNode.id(), w.firstNode.node, w.view().Revision.Epoch, [32]byte{1},
+			req := denialReport(t, w.firstNode.id(), w.firstNode.node, w.view().Revision.Epoch, [32]byte{1},
 				keyring.Denial{Kind: keyring.DenySubject, Value: "okta/mal", Block: true, At: w.clock.now(), By: "admin/ana"})
-			return func(ctx context.Context) error { return second(w.Restores.ReportDenials(ctx, req, [32]byte{1})) }
+			return func(ctx context.Context) error { return errOf2(w.Restores.ReportDenials(ctx, req, [32]byte{1})) }
 		}},
 		{"ConfirmRestoration", "snapshot.confirm", false, func() any {
 			return &v1.ConfirmRestorationRequest{ListDigest: restore.Status(w.view()).ListDigest}
@@ -331,8 +332,8 @@ func recordedCalls(w *callWorld) []recordedCall {
 	}
 }
 
-// count is how many records of an action the log has. It leaves out the leader's own.
-func (w *callWorld) count(action string) (n int) {
+// count returns the number of audit records with the given action, excluding the leader's own records.
+func (w *rpcFixture) count(action string) (n int) {
 	w.awaitRecords()
 	w.auditLog.mu.Lock()
 	defer w.auditLog.mu.Unlock()
@@ -344,42 +345,47 @@ func (w *callWorld) count(action string) (n int) {
 	return n
 }
 
-func TestEveryCallHasItsRecord(t *testing.T) {
+func TestEveryMutatingRPCWritesAuditRecord(t *testing.T) {
 	t.Parallel()
 	w := startCalls(t)
 	const source = "192.0.2.7"
 	ctx := callsource.With(txn.WithCaller(t.Context(), "admin/ana"), "admin/ana", netip.MustParseAddr(source))
 	cases := recordedCalls(w)
 	wantEveryRPC(t, cases)
+
 	for _, name := range strings.Fields(callsWithoutRecord["reads"]) {
 		if call := w.handlers[name]; call != nil && !strings.HasPrefix(name, "Watch") {
 			_ = call(ctx, nil)
 			if w.commits.Load() != 0 {
-				t.Fatalf("%s is said to read, and has committed", name)
+				t.Fatalf("%s is listed as read-only, but made a commit", name)
 			}
 		}
 	}
+
 	for _, tc := range cases {
 		req := tc.prepare()
 		call, ok := req.(func(context.Context) error)
 		if !ok {
 			call = func(ctx context.Context) error { return w.handlers[tc.rpc](ctx, req.(proto.Message)) }
 		}
+
 		records, commits := w.count(tc.action), w.commits.Load()
 		w.log.full.Store(true)
 		err := call(ctx)
 		w.log.full.Store(false)
-		if !tc.works {
+		if !tc.worksWhenFull {
 			if !errors.Is(err, errFull) || w.commits.Load() != commits {
-				t.Fatalf("%s without room: %v, with %d commits; want a refusal", tc.rpc, err, w.commits.Load()-commits)
+				t.Fatalf("%s with a full audit log: got error %v and %d commits, want errFull and no commit",
+					tc.rpc, err, w.commits.Load()-commits)
 			}
 			err = call(ctx)
 		}
 		if err != nil {
-			t.Fatalf("%s for %s: %v", tc.rpc, tc.action, err)
+			t.Fatalf("%s (action %s) failed: %v", tc.rpc, tc.action, err)
 		}
+
 		if got := w.count(tc.action) - records; got != 1 {
-			t.Errorf("%s: %d records of %q, want 1", tc.rpc, got, tc.action)
+			t.Errorf("%s wrote %d audit records with action %q, want 1", tc.rpc, got, tc.action)
 		}
 		if r := w.newest(tc.action); isForAdmins(tc.rpc) && r.SourceIP != source {
 			t.Errorf("%s: the record lacks the caller's address: %+v", tc.rpc, r)
@@ -387,8 +393,8 @@ func TestEveryCallHasItsRecord(t *testing.T) {
 	}
 }
 
-// newest returns the last record that count has counted.
-func (w *callWorld) newest(action string) *audit.Record {
+// newest returns the most recent audit record with the given action, excluding the leader's own records.
+func (w *rpcFixture) newest(action string) *audit.Record {
 	w.auditLog.mu.Lock()
 	defer w.auditLog.mu.Unlock()
 	for _, r := range slices.Backward(w.auditLog.records) {
@@ -408,7 +414,8 @@ func isForAdmins(rpc string) bool {
 	return false
 }
 
-// wantEveryRPC walks over all services, whoever serves them. The console changes the mesh only by these.
+// wantEveryRPC checks that every RPC of every service, on any server, is either tested or exempt. This also
+// covers the console, which changes the mesh only through these RPCs.
 func wantEveryRPC(t *testing.T, cases []recordedCall) {
 	t.Helper()
 	listed := map[string]int{} // how many services have a method of this name
@@ -421,7 +428,8 @@ func wantEveryRPC(t *testing.T, cases []recordedCall) {
 		listed[tc.rpc] = 0
 	}
 
-	// An administrator's change cannot be excused as a read. Other tests have the records of these two.
+	// A mutating administrator RPC cannot be exempted as a read. Other tests check the audit records of Deny
+	// and EndConnection.
 	for method, row := range rpctable.All() {
 		name := path.Base(method)
 		hasCase := slices.ContainsFunc(cases, func(tc recordedCall) bool { return tc.rpc == name })
@@ -445,7 +453,7 @@ func wantEveryRPC(t *testing.T, cases []recordedCall) {
 	})
 	for name, services := range listed {
 		if services != 1 {
-			t.Errorf("%s: %d services have it, want 1", name, services)
+			t.Errorf("%s is a method of %d services, want 1", name, services)
 		}
 	}
 }

@@ -18,8 +18,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// survivor is what the first node's own state is recovered by.
-func (w *world) survivor() *restore.Rebootstrap {
+// survivor returns a signed request to rebootstrap the mesh from the first node's state.
+func (w *fixture) survivor() *restore.Rebootstrap {
 	w.t.Helper()
 	entries, at, err := w.engine.List(w.t.Context(), "")
 	must.Do(w.t, err)
@@ -34,7 +34,7 @@ func (w *world) survivor() *restore.Rebootstrap {
 	return r
 }
 
-func TestARecoveryOfAnUnconfirmedRestoreHoldsBackTheSame(t *testing.T) {
+func TestRebootstrapKeepsHoldsOfUnconfirmedRestore(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	key, thief := w.issue(nil), w.issue(nil)
@@ -44,47 +44,53 @@ func TestARecoveryOfAnUnconfirmedRestoreHoldsBackTheSame(t *testing.T) {
 	must.Do(t, err)
 	_, _, err = w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))
 	must.Do(t, err)
+
 	plan, err := w.survivor().Plan()
 	must.Do(t, err)
 	if s := plan.Status; s.Restoration.Statement.NewEpoch != 3 || len(s.Keys) != 2 || len(s.Nodes) != 1 ||
 		s.Nodes[0].Id != proxy.id() {
-		t.Errorf("epoch %d; to be confirmed: keys %v, nodes %v", s.Restoration.Statement.NewEpoch, s.Keys, s.Nodes)
+		t.Errorf("plan has epoch %d and awaits confirmation of keys %v and nodes %v; want epoch 3, two keys and only the proxy",
+			s.Restoration.Statement.NewEpoch, s.Keys, s.Nodes)
 	}
 	for _, k := range plan.Status.Keys {
 		if k.Id == thief.ID() {
-			t.Error("a revoked key is to be confirmed")
+			t.Error("the revoked key is listed for confirmation, want it omitted")
 		}
 	}
 }
 
-// What the survivor knew as revoked is in no list of what others remember: who confirms reads how much it is.
-func TestWhatIsRevokedIsCounted(t *testing.T) {
+// Revocations that the surviving node already has are not listed among the denials that other nodes report,
+// so the plan shows their counts to the administrator who confirms it.
+func TestRebootstrapPlanCountsExistingRevocations(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	w.issue(nil)
 	fleet := w.issue(nil)
 	w.joined(fleet, "px-1", "eu-west")
 	w.joined(fleet, "px-2", "eu-west")
+
 	w.revokeKey(fleet.ID(), iapmeshv1.Cascade_CASCADE_KILL)
 	for value, block := range map[string]bool{"dev/eve": true, "dev/bob": false} { // bob may sign in again
-		must.Do(t, second(w.revoke(user, value, block)))
+		must.Do(t, errOf2(w.revoke(user, value, block)))
 	}
-	must.Do(t, second(w.revoke(session, "sid-1", false)))
+	must.Do(t, errOf2(w.revoke(session, "sid-1", false)))
+
 	plan, err := w.survivor().Plan()
 	must.Do(t, err)
 	if want := (&iapmeshv1.RevokedCount{Keys: 1, Nodes: 2, Users: 1}); !proto.Equal(plan.Status.Revoked, want) ||
 		len(plan.Status.Refused) != 0 {
-		t.Errorf("revoked %v, want %v; refused %v", plan.Status.Revoked, want, plan.Status.Refused)
+		t.Errorf("revoked counts = %v, want %v; refused = %v, want none", plan.Status.Revoked, want, plan.Status.Refused)
 	}
 }
 
-func TestWhoMayRecover(t *testing.T) {
+func TestRebootstrapRejectsInvalidSignerOrStatement(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	proxy := w.joined(w.issue(nil), "px", "eu-west")
 	if _, err := w.survivor().Plan(); err != nil {
 		t.Fatal(err)
 	}
+
 	sign := func(r *restore.Rebootstrap) { r.Signature = ed25519.Sign(w.admin, r.Statement.Message()) }
 	for name, tc := range map[string]struct {
 		change func(*restore.Rebootstrap)
@@ -120,12 +126,14 @@ func TestWhoMayRecover(t *testing.T) {
 	}
 }
 
-// Of whom nobody trusts any more it is not said that it is a control node: it then takes nothing back.
-func TestWhoIsTrustedNoMoreIsNoWriter(t *testing.T) {
+// Writers omits untrusted control nodes because they may be compromised. Omitting a node can only make the
+// mesh deny more.
+func TestWritersOmitsUntrustedControlNodes(t *testing.T) {
 	t.Parallel()
 	node := func(s keyring.NodeState, roles ...keyring.Role) *keyring.Node {
 		return &keyring.Node{State: s, Roles: roles}
 	}
+
 	got := restore.Writers(&state.View{Keyring: keyring.NewSnapshot(revision.Revision{},
 		keyring.Contents{Nodes: map[string]*keyring.Node{
 			"active":      node(keyring.NodeActive, keyring.RoleControl, keyring.RoleProxy),
@@ -135,9 +143,10 @@ func TestWhoIsTrustedNoMoreIsNoWriter(t *testing.T) {
 			"left":        node(keyring.NodeLeft, keyring.RoleControl), "proxy": node(keyring.NodeActive,
 				keyring.RoleProxy), "thief": node(keyring.NodeRevoked, keyring.RoleProxy),
 		}})})
+
 	want := map[string]bool{"active": true, "expired": true, "proxy": false, "thief": false}
 	if !maps.Equal(got, want) {
-		t.Errorf("%v, want %v", got, want)
+		t.Errorf("Writers = %v, want %v", got, want)
 	}
 }
 
@@ -149,7 +158,7 @@ func TestRestoreWarnsOfOldDeviceCRLs(t *testing.T) {
 
 		got := strings.Join(plan.Status.Problems, "\n")
 		if strings.Contains(got, "CRLs of DeviceAuthority laptops") != (urls != nil) {
-			t.Errorf("with crl_url %v, the owner reads %q", urls, got)
+			t.Errorf("with crl_url %v: problems = %q, want a CRL warning only if a URL is set", urls, got)
 		}
 	}
 }

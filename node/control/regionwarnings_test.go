@@ -7,10 +7,11 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 )
 
-func TestApplyWarnsOfARegionWithoutNodes(t *testing.T) {
+func TestApplyWarnsOfRegionWithoutNodes(t *testing.T) {
 	t.Parallel()
 	w := startRegions(t)
 	w.issue(private)
+
 	for _, c := range []struct {
 		region, settings string
 		warns            bool
@@ -22,10 +23,11 @@ func TestApplyWarnsOfARegionWithoutNodes(t *testing.T) {
 			Replace(restoredYAML)
 		resp, err := w.Apply(t.Context(), "admin/ana", apply(t, yaml))
 		must.Do(t, err)
+
 		got := strings.Join(resp.Warnings, "\n")
 		if strings.Contains(got, "no node is in region "+c.region) != c.warns ||
 			strings.Contains(got, "Known regions: eu-west") != c.warns {
-			t.Errorf("%+v: %s", c, got)
+			t.Errorf("case %+v: warnings = %q, want an unknown-region warning only if warns is true", c, got)
 		}
 	}
 }

@@ -21,25 +21,26 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// saved is a snapshot as its owner holds it.
-func (w *world) saved() restore.Input {
+// saved takes a snapshot and returns it as restore input, together with its decryption key.
+func (w *fixture) saved() restore.Input {
 	w.t.Helper()
 	opening, err := seal.GenerateSealingKey()
 	must.Do(w.t, err)
 	var header *iapmeshv1.SnapshotHeader
 	var entries []store.Entry
-	w.eventually("a snapshot", func() bool { // a recipient group may just be about to be aligned
+	w.eventually("a snapshot is saved", func() bool { // Save can fail while a recipient group is being updated
 		header, entries, err = w.Restores.Save(w.t.Context(), "admin/ana", opening.PublicKey())
 		return err == nil
 	})
+
 	private, err := opening.Bytes()
 	must.Do(w.t, err)
 	return restore.Input{Revision: state.RevisionOf(header.Revision), Groups: header.RecipientGroups,
 		OpeningKey: private, Entries: entries}
 }
 
-// signed is the input with ana's word for it, from the epoch of now.
-func (w *world) signed(in restore.Input) restore.Input {
+// signed adds ana's signed restore statement for the current epoch to the input.
+func (w *fixture) signed(in restore.Input) restore.Input {
 	digest := sha256.Sum256([]byte(in.Revision.String()))
 	epoch := w.view().Revision.Epoch
 	in.Statement = keyring.RestorationStatement{
@@ -54,7 +55,7 @@ func (w *world) signed(in restore.Input) restore.Input {
 	return in
 }
 
-func (w *world) confirm(except ...string) {
+func (w *fixture) confirm(except ...string) {
 	w.t.Helper()
 	_, err := w.Restores.ConfirmRestoration(w.t.Context(), "admin/ana", restore.Status(w.view()).ListDigest,
 		except, false)
@@ -74,7 +75,7 @@ upstreams: [{url: "http://127.0.0.1:1"}]
 allow: [{authenticated: true}]
 `
 
-func TestACrashInTheMiddleOfARestoreIsResumed(t *testing.T) {
+func TestInterruptedRestoreIsResumed(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	for i := range 250 {
@@ -85,12 +86,12 @@ func TestACrashInTheMiddleOfARestoreIsResumed(t *testing.T) {
 	_, _, _, err := w.Provision.RevokeKey(t.Context(), "admin/ana", revokeKey(thief.ID()))
 	must.Do(t, err)
 
-	// The engine fails at each commit of the restoration once, before or after it was applied.
+	// Fail each commit of the restore in turn, once before and once after it is applied.
 	commits, after := 0, false
 	for attempt := range 40 {
 		failAt, seen := attempt/2+1, 0
 		after = attempt%2 == 1
-		w.engine.setSpoil(func(txn store.Txn) (bool, error) {
+		w.engine.setCommitHook(func(txn store.Txn) (bool, error) {
 			if len(txn.Puts) == 0 || !strings.Contains(txn.Puts[0].Key, "/") || attempt == 39 {
 				return false, nil
 			}
@@ -106,28 +107,30 @@ func TestACrashInTheMiddleOfARestoreIsResumed(t *testing.T) {
 		}
 		if r := w.view().Keyring.Restoration; r != nil {
 			if w.view().Keyring.Closed() == nil {
-				t.Fatalf("attempt %d: the mesh is open after a restore that ended with %v", attempt, err)
+				t.Fatalf("attempt %d: the mesh is open after the restore failed with %v, want it closed", attempt, err)
 			}
 			other := w.signed(saved)
 			other.Statement.Digest = bytes.Repeat([]byte{1}, 32)
 			other.Signature = ed25519.Sign(w.admin, other.Statement.Message())
-			w.engine.setSpoil(nil)
+			w.engine.setCommitHook(nil)
 			_, _, err := w.Restores.Restore(t.Context(), "admin/ana", other)
 			wantKind(t, "another snapshot in the middle", err, fault.Conflict, "another snapshot")
 			_, err = w.Restores.ConfirmRestoration(t.Context(), "admin/ana", nil, nil, false)
 			wantKind(t, "confirmed in the middle", err, fault.Conflict, "not yet restored")
 		}
 	}
-	w.engine.setSpoil(nil)
+	w.engine.setCommitHook(nil)
+
 	if commits < 4 {
-		t.Errorf("%d commits failed: too few for a restoration of 250 keys", commits)
+		t.Errorf("%d commits were interrupted, want at least 4 for a restore of 250 keys", commits)
 	}
 	status := restore.Status(w.view())
 	if status.Restoration.Phase != iapmeshv1.RestorationPhase_RESTORATION_PHASE_AWAITING_CONFIRMATION ||
 		status.Revision.Epoch != 2 || len(status.Keys) != 251 {
-		t.Fatalf("phase %s in epoch %d with %d keys", status.Restoration.Phase, status.Revision.Epoch,
-			len(status.Keys))
+		t.Fatalf("restore is in phase %s, epoch %d, with %d keys; want awaiting confirmation, epoch 2 and 251 keys",
+			status.Restoration.Phase, status.Revision.Epoch, len(status.Keys))
 	}
+
 	w.confirm("key-007")
 	active, held := 0, 0
 	for _, k := range w.view().Keyring.Keys {
@@ -139,21 +142,23 @@ func TestACrashInTheMiddleOfARestoreIsResumed(t *testing.T) {
 		}
 	}
 	if active != 250 || held != 1 || w.key(thief.ID()).State != keyring.KeyRevoked {
-		t.Errorf("%d keys active, %d held back, the thief's %s", active, held, w.key(thief.ID()).State)
+		t.Errorf("%d keys are active, %d are held back, and the thief's key is %s; want 250, 1 and revoked",
+			active, held, w.key(thief.ID()).State)
 	}
 	if n := len(w.auditLog.with(audit.KindAdmin, "action", "snapshot.restore")); n == 0 {
-		t.Error("no record of the restoration")
+		t.Error("the audit log has no snapshot.restore record")
 	}
 }
 
-func TestWhatRevokesDuringARestoreStands(t *testing.T) {
+func TestRevocationDuringRestoreIsKept(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	secret := w.issue(nil)
 	proxy := w.joined(w.issue(nil), "px", "eu-west")
 	saved := w.saved()
+
 	var once bool
-	w.engine.setSpoil(func(txn store.Txn) (bool, error) { // just when the records are about to be written
+	w.engine.setCommitHook(func(txn store.Txn) (bool, error) { // revoke the key just before the restore writes the key records
 		for _, p := range txn.Puts {
 			if strings.HasPrefix(p.Key, state.PrefixKey) && !once {
 				once = true
@@ -167,16 +172,18 @@ func TestWhatRevokesDuringARestoreStands(t *testing.T) {
 		}
 		return false, nil
 	})
+
 	_, _, err := w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))
 	must.Do(t, err)
-	w.engine.setSpoil(nil)
+	w.engine.setCommitHook(nil)
 	if !once || w.key(secret.ID()).State != keyring.KeyRevoked {
-		t.Fatalf("a key that was revoked meanwhile is %s", w.key(secret.ID()).State)
+		t.Fatalf("state of the key that was revoked during the restore = %s, want revoked", w.key(secret.ID()).State)
 	}
 	if w.node(proxy).State != keyring.NodeQuarantined || w.node(w.firstNode).State != keyring.NodeActive {
-		t.Errorf("the proxy is %s, the leader %s", w.node(proxy).State, w.node(w.firstNode).State)
+		t.Errorf("states: proxy %s, leader %s; want quarantined and active", w.node(proxy).State, w.node(w.firstNode).State)
 	}
-	// Also between the list that was read and its confirmation.
+
+	// A revocation between reading the list and confirming it is kept as well.
 	list := restore.Status(w.view())
 	_, _, err = w.Provision.Revoke(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "px"})
@@ -186,19 +193,21 @@ func TestWhatRevokesDuringARestoreStands(t *testing.T) {
 	_, err = w.Restores.ConfirmRestoration(t.Context(), "admin/ana", restore.Status(w.view()).ListDigest,
 		[]string{"px"}, false)
 	wantKind(t, "an exception that is not on the list", err, fault.Invalid, "no key or node")
+
 	w.confirm()
 	if w.node(proxy).State != keyring.NodeRevoked {
-		t.Errorf("a node that was revoked meanwhile is %s", w.node(proxy).State)
+		t.Errorf("state of the node that was revoked before the confirmation = %s, want revoked", w.node(proxy).State)
 	}
 	_, err = w.Restores.ConfirmRestoration(t.Context(), "admin/ana", list.ListDigest, nil, false)
 	wantKind(t, "confirmed twice", err, fault.Conflict, "already confirmed")
 }
 
-func TestWhoMayRestoreWhat(t *testing.T) {
+func TestRestoreRejectsInvalidSignerOrInput(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	saved := w.saved()
 	stranger := newKey(t)
+
 	for name, tc := range map[string]struct {
 		change func(*restore.Input)
 		kind   fault.Kind
@@ -230,9 +239,11 @@ func TestWhoMayRestoreWhat(t *testing.T) {
 		_, _, err := w.Restores.Restore(t.Context(), "admin/ana", in)
 		wantKind(t, name, err, tc.kind, tc.says)
 	}
+
 	if _, _, err := w.Restores.Restore(t.Context(), "admin/bob", w.signed(saved)); !fault.Is(err, fault.Denied) {
-		t.Errorf("called by another than signed: %v", err)
+		t.Errorf("Restore by an administrator who did not sign the statement: got error %v, want Denied", err)
 	}
+
 	replayed := w.signed(saved)
 	replayed.Statement.DryRun = true
 	replayed.Signature = ed25519.Sign(w.admin, replayed.Statement.Message())
@@ -240,24 +251,25 @@ func TestWhoMayRestoreWhat(t *testing.T) {
 	dry.OpeningKey = nil
 	replayed.Statement.DryRun = false
 	if _, _, err := w.Restores.Restore(t.Context(), "admin/ana", replayed); !fault.Is(err, fault.Denied) {
-		t.Errorf("a dry run's signature for a restoration: %v", err)
+		t.Errorf("Restore with the signature of a dry run: got error %v, want Denied", err)
 	}
+
 	w.issue(nil)
 	status, _, err := w.Restores.Restore(t.Context(), "admin/ana", dry)
 	if err != nil || status.Writes == 0 || status.Restoration == nil {
-		t.Errorf("dry run: %v, %v", status, err)
+		t.Errorf("dry run = %v, %v; want a status with planned writes", status, err)
 	}
 	if w.view().Keyring.Restoration != nil || w.view().Keyring.Closed() != nil || w.view().Revision.Epoch != 1 {
-		t.Error("a dry run has written something")
+		t.Error("the dry run started a restore, want the state unchanged")
 	}
 	_, err = w.Restores.ConfirmRestoration(t.Context(), "admin/ana", nil, nil, false)
 	wantKind(t, "nothing to confirm", err, fault.Conflict, "never restored")
 }
 
-func TestARestoreBringsConfigurationAndSecretsBack(t *testing.T) {
+func TestRestoreBringsBackConfigurationAndSecrets(t *testing.T) {
 	t.Parallel()
 	w := start(t)
-	must.Do(t, second(w.Apply(t.Context(), "admin/ana", apply(t, restoredYAML))))
+	must.Do(t, errOf2(w.Apply(t.Context(), "admin/ana", apply(t, restoredYAML))))
 	for _, name := range []string{"lost", "changed"} {
 		_, err := w.Secrets.SetSecret(t.Context(), "admin/ana", name, []byte("old "+name))
 		must.Do(t, err)
@@ -265,15 +277,17 @@ func TestARestoreBringsConfigurationAndSecretsBack(t *testing.T) {
 	proxy := w.joined(w.issue(nil), "px", "eu-west")
 	saved := w.saved()
 	want := w.view().Config.Digest
-	must.Do(t, second(w.Apply(t.Context(), "admin/ana",
+
+	must.Do(t, errOf2(w.Apply(t.Context(), "admin/ana",
 		apply(t, strings.ReplaceAll(restoredYAML, "echo", "other")))))
 	_, err := w.Secrets.SetSecret(t.Context(), "admin/ana", "changed", []byte("new changed"))
 	must.Do(t, err)
+
 	// The recipient group rotates, and a secret is lost.
 	_, _, err = w.Provision.Revoke(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "px"})
 	must.Do(t, err)
-	w.eventually("proxies' next key",
+	w.eventually("the revoked proxy is removed from the proxies' group",
 		func() bool { return !seal.IsMember(*w.view().Keyring.Groups[keyring.GroupProxies], proxy.id()) })
 	_, err = w.engine.Store.Commit(context.Background(),
 		store.Txn{Deletes: []string{state.SecretPath(keyring.GroupProxies, keyring.UserSecret("lost"))}})
@@ -282,7 +296,7 @@ func TestARestoreBringsConfigurationAndSecretsBack(t *testing.T) {
 	_, _, err = w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))
 	must.Do(t, err)
 	if got := w.view().Config.Digest; got != want {
-		t.Errorf("configuration %x, want the snapshot's %x", got, want)
+		t.Errorf("configuration digest = %x, want the snapshot's %x", got, want)
 	}
 	member := seal.Member{Node: w.firstNode.id(), Key: w.firstNode.sealing}
 	for name, want := range map[string]string{"lost": "old lost", "changed": "new changed"} {
@@ -291,12 +305,13 @@ func TestARestoreBringsConfigurationAndSecretsBack(t *testing.T) {
 			t.Errorf("secret %s: %q, %v; want %q", name, got, err, want)
 		}
 	}
+
 	w.confirm()
 	if w.node(proxy).State != keyring.NodeRevoked {
-		t.Errorf("px is %s", w.node(proxy).State)
+		t.Errorf("state of the proxy that was revoked after the snapshot = %s, want revoked", w.node(proxy).State)
 	}
 	if _, err := w.Provision.Join(t.Context(), newJoiner(t, w.boot, "again", "eu-west").attempt()); err != nil {
-		t.Errorf("after the confirmation nobody joins: %v", err)
+		t.Errorf("Join after the confirmation failed: %v", err)
 	}
 }
 
@@ -304,9 +319,9 @@ func revokeKey(id string) *iapmeshv1.RevokeKeyRequest {
 	return &iapmeshv1.RevokeKeyRequest{Key: id, Reason: "stolen"}
 }
 
-// While a restoration awaits its confirmation, an operator's quarantine of what it holds back is their own,
-// and outlasts it.
-func TestAQuarantineBeforeTheConfirmationOutlastsIt(t *testing.T) {
+// An unconfirmed restore quarantines nodes temporarily. If an operator quarantines one of them explicitly,
+// the confirmation must not release it.
+func TestExplicitQuarantineSurvivesRestoreConfirmation(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	one, other := w.issue(nil), w.issue(nil)
@@ -315,17 +330,19 @@ func TestAQuarantineBeforeTheConfirmationOutlastsIt(t *testing.T) {
 	saved := w.saved()
 	_, _, err := w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))
 	must.Do(t, err)
+
 	_, err = w.Provision.QuarantineNode(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.QuarantineNodeRequest{Node: "alone", Reason: "its disk is elsewhere"})
 	must.Do(t, err)
 	if n := len(w.auditLog.with(audit.KindRevocation, "action", "node.quarantine")); n != 1 {
-		t.Errorf("%d records of the quarantine", n)
+		t.Errorf("node.quarantine audit records = %d, want 1", n)
 	}
 	_, changed, _, err := w.Provision.RevokeKey(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeKeyRequest{Key: other.ID(), Cascade: iapmeshv1.Cascade_CASCADE_QUARANTINE})
 	if err != nil || len(changed) != 1 {
-		t.Fatalf("cascade: %v, %v", changed, err)
+		t.Fatalf("RevokeKey affected %v (error %v), want one node", changed, err)
 	}
+
 	w.confirm()
 	for j, want := range map[*joiner]keyring.NodeState{alone: keyring.NodeQuarantined,
 		under: keyring.NodeQuarantined, free: keyring.NodeActive} {

@@ -14,18 +14,18 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// What a restoration suspended is resumed to where it was, and no further: else resuming stood for the second
-// administrator's word, for the rotator's that the secret is stored, and for a key's that had given its place
-// up.
-func TestAKeyThatARestorationSuspendedResumesToWhatItWas(t *testing.T) {
+// A key that a restore suspended must resume to its earlier state, not to active. Otherwise resuming would
+// bypass the second administrator's approval, skip the rotator's confirmation that the secret is stored, or
+// reactivate a rotated key.
+func TestKeySuspendedByRestoreResumesToEarlierState(t *testing.T) {
 	t.Parallel()
 	w := start(t)
-	must.Do(t, second(w.Apply(t.Context(), "admin/ana", apply(t, fourEyes))))
+	must.Do(t, errOf2(w.Apply(t.Context(), "admin/ana", apply(t, controlKeyApprovalSettings))))
 	listed := w.issue(func(r *iapmeshv1.IssueKeyRequest) { grantsControl(r); r.Name = "listed" })
 	saved := w.saved()
 	unlisted := w.issue(func(r *iapmeshv1.IssueKeyRequest) { grantsControl(r); r.Name = "unlisted" })
 	scheduled := w.scheduled("edge")
-	w.ask("edge")
+	w.requestRotation("edge")
 	proposal, err := w.propose(w.firstNode, scheduled.ID())
 	must.Do(t, err)
 	rotated := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.Name = "rotated" })
@@ -38,14 +38,15 @@ func TestAKeyThatARestorationSuspendedResumesToWhatItWas(t *testing.T) {
 	w.confirm(listed.ID())
 	for _, id := range []string{listed.ID(), unlisted.ID(), scheduled.ID(), proposal.ID(), rotated.ID()} {
 		if k := w.key(id); k.State != keyring.KeySuspended {
-			t.Fatalf("key %s is %s after the confirmation", k.Name, k.State)
+			t.Fatalf("state of key %s after the confirmation = %s, want suspended", k.Name, k.State)
 		}
 		_, _, err := w.Provision.ResumeKey(t.Context(), "admin/ana", id)
 		must.Do(t, err)
 	}
+
 	for _, secret := range []keyring.ProvisioningSecret{listed, unlisted} {
 		if k := w.key(secret.ID()); !k.AwaitsApproval() {
-			t.Errorf("key %s, which nobody approved, is %s", k.Name, k.State)
+			t.Errorf("unapproved key %s is %s, want it to await approval", k.Name, k.State)
 		}
 		_, err := w.Provision.Join(t.Context(), newJoiner(t, secret, "alone", "eu-west",
 			iapmeshv1.Role_ROLE_CONTROL).attempt())
@@ -54,60 +55,66 @@ func TestAKeyThatARestorationSuspendedResumesToWhatItWas(t *testing.T) {
 		wantKind(t, "approve", err, fault.Denied, "another administrator must")
 	}
 	if k := w.key(proposal.ID()); !k.Proposed() {
-		t.Errorf("the proposal is %s", k.State)
+		t.Errorf("state of the proposed key = %s, want it still proposed", k.State)
 	}
 	if k := w.key(rotated.ID()); k.State != keyring.KeyRetiring {
-		t.Errorf("the rotated key is %s", k.State)
+		t.Errorf("state of the rotated key = %s, want retiring", k.State)
 	}
+
 	must.Do(t, w.complete(w.firstNode, scheduled.ID(), proposal.ID()))
 	for id, want := range map[string]keyring.KeyState{scheduled.ID(): keyring.KeyRetiring,
 		proposal.ID(): keyring.KeyActive} {
 		if k := w.key(id); k.State != want {
-			t.Errorf("after the completion: %s, want %s", k.State, want)
+			t.Errorf("key state after completing the rotation = %s, want %s", k.State, want)
 		}
 	}
-	// A key that a rotator made, and completed, is resumed to active.
+
+	// A key whose rotation was completed resumes to active.
 	_, _, err = w.Provision.SuspendKey(t.Context(), "admin/ana", proposal.ID(), "")
 	must.Do(t, err)
 	k, _, err := w.Provision.ResumeKey(t.Context(), "admin/ana", proposal.ID())
 	if err != nil || k.State != keyring.KeyActive {
-		t.Errorf("resumed: %v, %v", k, err)
+		t.Errorf("ResumeKey = %v, %v; want an active key", k, err)
 	}
 }
 
-// One administrator alone makes no key that grants control, nor by way of a node: the rotator is who makes
-// the secret, and who named it does not approve what it made.
-func TestWhoNamedTheRotatorDoesNotApproveItsProposal(t *testing.T) {
+// A single administrator must not be able to create a key that grants the control role, even indirectly.
+// The rotator node generates the secret, so the administrator who chose that node cannot approve its
+// proposal.
+func TestAdminWhoChoseRotatorCannotApproveItsProposal(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	secret := w.issue(func(r *iapmeshv1.IssueKeyRequest) { grantsControl(r); r.Name = "controls" })
-	must.Do(t, second(w.Apply(t.Context(), "admin/ana", apply(t, fourEyes))))
+	must.Do(t, errOf2(w.Apply(t.Context(), "admin/ana", apply(t, controlKeyApprovalSettings))))
 	w.joined(w.boot, "other", "eu-west")
 	schedule := func(by, rotator string, every time.Duration) {
 		t.Helper()
-		must.Do(t, second(w.Provision.ScheduleKey(txn.WithCaller(t.Context(), by),
+		must.Do(t, errOf2(w.Provision.ScheduleKey(txn.WithCaller(t.Context(), by),
 			&iapmeshv1.ScheduleKeyRequest{Key: secret.ID(), RotateEvery: durationpb.New(every), Rotator: rotator})))
 	}
+
 	schedule("admin/ben", "other", 7*24*time.Hour)
 	schedule("admin/ana", "founder", 7*24*time.Hour)
-	schedule("admin/ben", "founder", 14*24*time.Hour) // how often is no matter of whom
-	w.ask("controls")
+	schedule("admin/ben", "founder", 14*24*time.Hour) // changing only the interval does not change who chose the rotator
+
+	w.requestRotation("controls")
 	next, err := w.propose(w.firstNode, secret.ID())
 	wantKind(t, "propose", err, fault.Denied, "awaits an administrator")
 	_, _, _, err = w.Provision.ApproveKey(t.Context(), "admin/ana", next.ID())
 	wantKind(t, "approve", err, fault.Denied, "admin/ana chose node "+w.firstNode.id())
 	wantKind(t, "complete", w.complete(w.firstNode, secret.ID(), next.ID()), fault.Denied, "awaits the approval")
+
 	_, _, _, err = w.Provision.ApproveKey(t.Context(), "admin/ben", next.ID())
 	must.Do(t, err)
 	must.Do(t, w.complete(w.firstNode, secret.ID(), next.ID()))
 	if k := w.key(next.ID()); k.State != keyring.KeyActive || k.ScheduledBy != "admin/ana" {
-		t.Errorf("completed: %+v", k)
+		t.Errorf("key after the completed rotation = %+v, want it active and scheduled by admin/ana", k)
 	}
 }
 
-// While a restoration awaits its confirmation no rotator makes a key, not even of one that is used up and so
-// is not held back.
-func TestNobodyRotatesWhileARestorationIsUnconfirmed(t *testing.T) {
+// While a restore awaits confirmation, a rotator cannot rotate any key. That includes an exhausted key,
+// which the restore does not suspend.
+func TestScheduledRotationWaitsForRestoreConfirmation(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	scheduled := func(name string) keyring.ProvisioningSecret {
@@ -116,44 +123,49 @@ func TestNobodyRotatesWhileARestorationIsUnconfirmed(t *testing.T) {
 			r.RotateEvery, r.Rotator = durationpb.New(7*24*time.Hour), "founder"
 		})
 	}
+
 	usedUp := scheduled("edge")
 	w.joined(usedUp, "px", "eu-west")
 	saved := w.saved()
 	later := scheduled("later")
 	w.joined(later, "py", "eu-west")
+
 	_, _, err := w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))
 	must.Do(t, err)
 	if k := w.key(later.ID()); k.State != keyring.KeySuspended {
-		t.Errorf("a used-up key that the snapshot does not know, and that would be rotated, is %s", k.State)
+		t.Errorf("state of an exhausted, scheduled key that is newer than the snapshot = %s, want suspended", k.State)
 	}
-	w.ask(usedUp.ID())
+
+	w.requestRotation(usedUp.ID())
 	_, err = w.propose(w.firstNode, usedUp.ID())
 	wantKind(t, "propose", err, fault.Conflict, "an administrator must check it")
 	wantKind(t, "complete", w.complete(w.firstNode, usedUp.ID(), later.ID()), fault.Conflict,
 		"an administrator must check it")
+
 	w.confirm()
 	next, err := w.propose(w.firstNode, usedUp.ID())
 	must.Do(t, err)
 	must.Do(t, w.complete(w.firstNode, usedUp.ID(), next.ID()))
 	k, _, err := w.Provision.ResumeKey(t.Context(), "admin/ana", later.ID())
 	if err != nil || k.State != keyring.KeyExhausted {
-		t.Errorf("resumed: %v, %v", k, err)
+		t.Errorf("ResumeKey = %v, %v; want an exhausted key", k, err)
 	}
 }
 
-// A proposal that a restoration suspended does not come back beside the one that its rotator has made
-// instead.
-func TestOnlyOneProposalIsOpen(t *testing.T) {
+// A proposal that a restore suspended cannot be resumed once the rotator has made a new proposal.
+func TestSuspendedProposalCannotResumeBesideNewOne(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	scheduled := w.scheduled("edge")
 	saved := w.saved()
-	w.ask("edge")
+	w.requestRotation("edge")
 	lost, err := w.propose(w.firstNode, scheduled.ID())
 	must.Do(t, err)
+
 	_, _, err = w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))
 	must.Do(t, err)
 	w.confirm()
+
 	next, err := w.propose(w.firstNode, scheduled.ID())
 	must.Do(t, err)
 	_, _, err = w.Provision.ResumeKey(t.Context(), "admin/ana", lost.ID())

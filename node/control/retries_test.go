@@ -34,12 +34,12 @@ import (
 
 // retryingClient makes unary calls with a request ID, through the interceptor for administrators.
 type retryingClient struct {
-	world   *world
+	world   *fixture
 	as      control.Administrator
 	methods map[string]func(context.Context, proto.Message) (any, error)
 }
 
-func newRetryingClient(w *world) *retryingClient {
+func newRetryingClient(w *fixture) *retryingClient {
 	c := &retryingClient{world: w, as: control.Administrator{Name: "admin/ana", Role: keyring.Owner},
 		methods: map[string]func(context.Context, proto.Message) (any, error){}}
 	w.Register(c, control.Local{})
@@ -62,7 +62,7 @@ func (c *retryingClient) call(id, method string, req any) (any, error) {
 	return c.methods[method](ctx, req.(proto.Message))
 }
 
-func (w *world) receipts() []store.Entry {
+func (w *fixture) receipts() []store.Entry {
 	entries, _, err := w.engine.List(w.t.Context(), state.PrefixReceipt)
 	must.Do(w.t, err)
 	return entries
@@ -70,13 +70,13 @@ func (w *world) receipts() []store.Entry {
 
 func isReceipt(e store.Entry) bool { return strings.HasPrefix(e.Key, state.PrefixReceipt) }
 
-// stableFields ignores what a retry reports as of now.
+// stableFields ignores the response fields that a retry fills from the current state.
 var stableFields = cmp.Options{protocmp.Transform(), protocmp.IgnoreMessages(&v1.Rollout{}),
 	protocmp.IgnoreFields(&v1.RenewAdminResponse{}, "certificate"),
 	protocmp.IgnoreFields(&v1.RevokeResponse{}, "ended"),
 	protocmp.IgnoreFields(&v1.RotateGossipKeyResponse{}, "ring"),
 	protocmp.IgnoreFields(&v1.ProvisioningKey{}, "cascade_revision"),
-	protocmp.IgnoreFields(&v1.AuthorityStatus{}, "holds", "authority"), // its pin remains
+	protocmp.IgnoreFields(&v1.AuthorityStatus{}, "holds", "authority"), // the CA's pin is still compared
 	protocmp.IgnoreMessages(&v1.RecipientGroupStatus{}),
 	protocmp.IgnoreFields(&v1.ConfirmRestorationResponse{}, "status"),
 }
@@ -93,7 +93,7 @@ func TestEveryChangeIsAppliedOnce(t *testing.T) {
 	delete(untested, "Restore") // a stream, which continues where its last attempt ended
 
 	w := startCalls(t)
-	client, ctx := newRetryingClient(w.world), txn.WithCaller(t.Context(), "admin/ana")
+	client, ctx := newRetryingClient(w.fixture), txn.WithCaller(t.Context(), "admin/ana")
 	isChange := maps.Clone(untested)
 	for _, tc := range recordedCalls(w) {
 		req := tc.prepare()
@@ -110,7 +110,7 @@ func TestEveryChangeIsAppliedOnce(t *testing.T) {
 		id, records, receipts := rand.Text(), w.count(tc.action), len(w.receipts())
 		first, err := client.call(id, tc.rpc, req)
 		if err != nil {
-			t.Fatalf("%s: %v", tc.rpc, err)
+			t.Fatalf("first call of %s failed: %v", tc.rpc, err)
 		}
 		if len(w.receipts()) != receipts+1 {
 			t.Errorf("%s stores no receipt: call receipt.Complete in its commit", tc.rpc)
@@ -122,7 +122,7 @@ func TestEveryChangeIsAppliedOnce(t *testing.T) {
 		commits := w.commits.Load()
 		again, err := client.call(id, tc.rpc, req)
 		if err != nil {
-			t.Fatalf("the retry of %s: %v", tc.rpc, err)
+			t.Fatalf("retry of %s failed: %v", tc.rpc, err)
 		}
 		if diff := cmp.Diff(first, again, stableFields); diff != "" {
 			t.Errorf("the retry of %s has another response (-first +retry):\n%s", tc.rpc, diff)
@@ -131,7 +131,7 @@ func TestEveryChangeIsAppliedOnce(t *testing.T) {
 			t.Errorf("the retry of %s has no rollout to wait for", tc.rpc)
 		}
 		if n, more := w.count(tc.action)-records, w.commits.Load()-commits; n != 1 || more != 0 {
-			t.Errorf("%s: %d audit records, and %d commits by the retry", tc.rpc, n, more)
+			t.Errorf("%s wrote %d audit records and its retry made %d commits, want 1 and 0", tc.rpc, n, more)
 		}
 	}
 
@@ -142,7 +142,7 @@ func TestEveryChangeIsAppliedOnce(t *testing.T) {
 
 func TestNewLeaderAnswersRetry(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	stop := w.lead(w.Controller)
 	old, successor := w.issue(nil), public(newKey(t))
 	id, req := rand.Text(), &v1.RotateKeyRequest{Key: w.key(old.ID()).Name, SuccessorPublicKey: successor}
@@ -174,19 +174,19 @@ func TestNewLeaderAnswersRetry(t *testing.T) {
 func TestReusedIDDoesNotSkipAnotherChange(t *testing.T) {
 	t.Parallel()
 	w := startCalls(t)
-	client, id := newRetryingClient(w.world), rand.Text()
+	client, id := newRetryingClient(w.fixture), rand.Text()
 
 	for _, user := range []string{"okta/eve", "okta/mallory"} {
 		req := &v1.RevokeRequest{Target: v1.RevokeTarget_REVOKE_TARGET_USER, Value: user}
-		must.Do(t, second(client.call(id, "Revoke", req)))
+		must.Do(t, errOf2(client.call(id, "Revoke", req)))
 	}
 
 	if n := w.count("revoke.user"); n != 2 {
-		t.Errorf("%d revocations, want 2", n)
+		t.Errorf("revoke.user audit records = %d, want 2", n)
 	}
 }
 
-// The retry must still tell the administrator what the cascade has stopped, and must not stop a node again
+// The retry must still report the nodes that the cascade affected, and must not quarantine a node again
 // that was released in between.
 func TestRetriedCascadeReportsItsNodes(t *testing.T) {
 	t.Parallel()
@@ -197,13 +197,13 @@ func TestRetriedCascadeReportsItsNodes(t *testing.T) {
 	req := &v1.RevokeKeyRequest{Key: key.ID(), Cascade: v1.Cascade_CASCADE_QUARANTINE}
 	first, err := client.call(id, "RevokeKey", req)
 	must.Do(t, err)
-	must.Do(t, second(client.call(rand.Text(), "ReleaseNode", &v1.ReleaseNodeRequest{Node: "px"})))
+	must.Do(t, errOf2(client.call(rand.Text(), "ReleaseNode", &v1.ReleaseNodeRequest{Node: "px"})))
 
 	again, err := client.call(id, "RevokeKey", req)
 	must.Do(t, err)
 	want, got := first.(*v1.RevokeKeyResponse).Blast, again.(*v1.RevokeKeyResponse).Blast
 	if diff := cmp.Diff(want, got, stableFields); diff != "" || len(got.Nodes) != 1 {
-		t.Errorf("the retry reports %d nodes (-first +retry):\n%s", len(got.Nodes), diff)
+		t.Errorf("the retry reports %d nodes, want 1 and the same blast radius (-first +retry):\n%s", len(got.Nodes), diff)
 	}
 	if !w.node(px).Trusted() {
 		t.Error("the retry has quarantined the node again")
@@ -213,7 +213,7 @@ func TestRetriedCascadeReportsItsNodes(t *testing.T) {
 func TestCommitInDoubtIsResolvedByItsReceipt(t *testing.T) {
 	t.Parallel()
 	w := start(t)
-	w.engine.setSpoil(func(t store.Txn) (bool, error) {
+	w.engine.setCommitHook(func(t store.Txn) (bool, error) {
 		if slices.ContainsFunc(t.Puts, isReceipt) {
 			return true, store.ErrInDoubt
 		}
@@ -222,14 +222,14 @@ func TestCommitInDoubtIsResolvedByItsReceipt(t *testing.T) {
 
 	_, err := newRetryingClient(w).call(rand.Text(), "RotateAuthority", &v1.RotateAuthorityRequest{})
 	if n := len(w.view().Keyring.Authorities); err != nil || n != 2 {
-		t.Errorf("%d CAs: %v", n, err)
+		t.Errorf("got %d CAs and error %v, want 2 CAs and no error", n, err)
 	}
 }
 
 func TestConcurrentAttemptsCommitOnce(t *testing.T) {
 	t.Parallel()
 	w := startCalls(t)
-	client, id := newRetryingClient(w.world), rand.Text()
+	client, id := newRetryingClient(w.fixture), rand.Text()
 
 	var attempts sync.WaitGroup
 	for range 8 {
@@ -243,7 +243,7 @@ func TestConcurrentAttemptsCommitOnce(t *testing.T) {
 	attempts.Wait()
 
 	if n := w.count("revoke.user"); n != 1 {
-		t.Errorf("%d revocations, want 1", n)
+		t.Errorf("revoke.user audit records = %d, want 1", n)
 	}
 }
 
@@ -256,7 +256,7 @@ func TestRetryOfLargeApplyListsItsChanges(t *testing.T) {
 			"upstreams: [{url: 'http://127.0.0.1:1'}], request_headers: {X-Padding: %s}}", i, strings.Repeat("x", 1000)))
 	}
 	client, id, req := newRetryingClient(w), rand.Text(), apply(t, strings.Join(routes, "\n---\n"))
-	must.Do(t, second(client.call(id, "Apply", req)))
+	must.Do(t, errOf2(client.call(id, "Apply", req)))
 
 	again, err := client.call(id, "Apply", req)
 	must.Do(t, err)
@@ -271,13 +271,13 @@ func TestReceiptsArePrivateAndExpire(t *testing.T) {
 	w := start(t)
 	const name = "a-recognizable-name"
 	req := &v1.IssueKeyRequest{Name: name, PublicKey: public(newKey(t)), Grants: []v1.Role{v1.Role_ROLE_PROXY}}
-	must.Do(t, second(newRetryingClient(w).call(rand.Text(), "IssueKey", req)))
+	must.Do(t, errOf2(newRetryingClient(w).call(rand.Text(), "IssueKey", req)))
 
 	if stored := w.receipts(); len(stored) != 1 || bytes.Contains(stored[0].Value, []byte(name)) {
-		t.Fatalf("want one encrypted receipt: %v", stored)
+		t.Fatalf("stored receipts = %v, want one that does not contain the key's name in plain text", stored)
 	}
 	if slices.ContainsFunc(w.saved().Entries, isReceipt) {
-		t.Error("a snapshot has the receipt")
+		t.Error("the snapshot contains the receipt, want it left out")
 	}
 	if used := w.view().FeaturesInUse(); len(used) > 0 {
 		t.Errorf("the receipt has enabled %v, which prevents a rollback", used)
@@ -292,5 +292,5 @@ func TestReceiptsArePrivateAndExpire(t *testing.T) {
 		w.pass(20 * time.Minute)
 		w.settled()
 	}
-	w.eventually("the deletion of the receipt", func() bool { return len(w.receipts()) == 0 })
+	w.eventually("the receipt is deleted", func() bool { return len(w.receipts()) == 0 })
 }

@@ -17,37 +17,41 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestApplyReviewsNames(t *testing.T) {
+func TestApplyDetectsLikelyMistakesInNames(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	w.KnownUsers = func(context.Context) ([]identity.Identity, error) {
 		return []identity.Identity{{Subject: "okta/1", Groups: []string{"okta/eng"}}}, nil
 	}
-	must.Do(t, second(w.Apply(t.Context(), "admin/ana", apply(t, provider))))
+	must.Do(t, errOf2(w.Apply(t.Context(), "admin/ana", apply(t, provider))))
+
 	const route = "kind: Route\nname: r\nhosts: [r.example.com]\nanswer: {status: 200}\n"
 	_, err := w.Apply(t.Context(), "admin/ana", apply(t, route+"deny: [{emails: ['*@example.com']}]"))
 	wantKind(t, "a wildcard", err, fault.Invalid, "domains: [example.com]")
+
 	applied, err := w.Apply(t.Context(), "admin/ana", apply(t, route+"deny: [{groups: [okta/Eng]}]"))
 	must.Do(t, err)
 	if !strings.Contains(strings.Join(applied.Warnings, "\n"), `did you mean "okta/eng"`) {
-		t.Errorf("warnings: %q", applied.Warnings)
+		t.Errorf("warnings = %q, want one that suggests okta/eng", applied.Warnings)
 	}
+
 	_, err = w.Apply(t.Context(), "admin/ana", apply(t, strings.Replace(route, "name: r", "name: renamed", 1)))
 	wantKind(t, "a new name", err, fault.Invalid, "--delete route/OLD_NAME")
 }
 
-func TestOnlyOwnersSeeAPrivateKeyThatIsStored(t *testing.T) {
+func TestOnlyOwnersCanReadStoredPrivateKey(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	log := w.withFullLog()
 	w.start()
+
 	const route = "kind: Route\nname: r\nhosts: [r.example.com]\nanswer: {status: 200}\n"
 	const whole = `-----BEGIN RSA PRIVATE KEY-----\nProc-Type: SECRET\n\nSECRET+/=\n` +
 		`-----END RSA PRIVATE KEY-----`
 	withKey := apply(t, route+`tags: {a: "kept\n`+whole+`\nkept", b: "-----BEGIN PRIVATE KEY-----\nSECRET"}`)
 	r := withKey.Resources[0]
 	hash := resource.HashOf(resource.Ref{Kind: r.Kind, Name: r.Name}, r.Spec)
-	must.Do(t, second(w.engine.Commit(t.Context(), store.Txn{Puts: []store.Entry{state.PutBlob(hash, r),
+	must.Do(t, errOf2(w.engine.Commit(t.Context(), store.Txn{Puts: []store.Entry{state.PutBlob(hash, r),
 		state.PutManifest(&iapmeshv1.Manifest{
 			Entries: []*iapmeshv1.ManifestEntry{{Kind: r.Kind, Name: r.Name, Hash: hash[:]}}})}})))
 	w.eventually("the route is in force", func() bool { return w.view().Config.Route("r") != nil })
@@ -64,22 +68,25 @@ func TestOnlyOwnersSeeAPrivateKeyThatIsStored(t *testing.T) {
 		for _, spec := range [][]byte{got.Resources[0].Spec, applied.Changes[0].Before} {
 			if strings.Contains(string(spec), "SECRET") != sees || strings.Count(string(spec), "kept") != 2 ||
 				!json.Valid(spec) {
-				t.Errorf("%s gets %s", role, spec)
+				t.Errorf("spec shown to role %s = %s, want valid JSON with the surrounding text kept, and the key visible only to an owner",
+					role, spec)
 			}
 		}
 	}
 	if got := len(log.with("admin", "action", "resource.read-private-key")); got != 2 {
-		t.Errorf("%d records of the owner's two readings", got)
+		t.Errorf("audit records of the owner's reads = %d, want 2", got)
 	}
+
 	applied, err := w.Apply(t.Context(), "admin/ana", withKey)
 	must.Do(t, err)
 	if !strings.Contains(strings.Join(applied.Warnings, "\n"), "contains a private key") {
-		t.Errorf("warnings for the unchanged route: %q", applied.Warnings)
+		t.Errorf("warnings for the unchanged route = %q, want one about the private key", applied.Warnings)
 	}
+
 	log.full.Store(true)
 	got, err := w.Resources(txn.WithRole(t.Context(), keyring.Owner), "Route", "r")
 	if err != nil || strings.Contains(string(got.Resources[0].Spec), "SECRET") {
-		t.Errorf("without room for a record, the owner gets %v, %v", got, err)
+		t.Errorf("the owner's read with a full audit log = %v, %v; want the key redacted", got, err)
 	}
 }
 
@@ -105,12 +112,13 @@ func TestApplyWarnsIfACMECoversConsole(t *testing.T) {
   console: {owners: [sso/root], hosts: [`+step.console+`]}}`)
 		for _, req.DryRun = range []bool{true, false} {
 			if got := must.Get(w.Apply(t.Context(), "admin/ana", req)).Warnings; warns(got) != step.want {
-				t.Errorf("%+v, dry run %v: %q", step, req.DryRun, got)
+				t.Errorf("step %+v, dry run %v: warnings = %q, want the console warning only if the step expects it",
+					step, req.DryRun, got)
 			}
 		}
 
 		if findings, _ := w.Review(t.Context(), w.view()); warns(findings) {
-			t.Errorf("%+v would make doctor fail", step)
+			t.Errorf("step %+v: Review returns the console warning, which would make doctor fail", step)
 		}
 	}
 }

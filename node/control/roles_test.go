@@ -14,22 +14,23 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestEachCallHasARole(t *testing.T) {
+func TestEveryAdminRPCHasRole(t *testing.T) {
 	t.Parallel()
 	s := grpc.NewServer()
-	newWorld(t).Register(s, control.Local{})
+	newFixture(t).Register(s, control.Local{})
 	iapmeshv1.RegisterAuditServiceServer(s, iapmeshv1.UnimplementedAuditServiceServer{}) // on aggregators
 	iapmeshv1.RegisterUsageServiceServer(s, iapmeshv1.UnimplementedUsageServiceServer{})
+
 	for service, info := range s.GetServiceInfo() {
 		for _, method := range info.Methods {
 			if name := "/" + service + "/" + method.Name; control.RoleOf(name) == "" {
-				t.Errorf("%s: rpctable has no role for it, so it needs an owner: give it one", name)
+				t.Errorf("%s has no role in rpctable, so only owners can call it; assign a role", name)
 			}
 		}
 	}
 }
 
-func TestARoleMustBeEnoughForACall(t *testing.T) {
+func TestRPCRequiresSufficientRole(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	revoke := func(target iapmeshv1.RevokeTarget) any { return &iapmeshv1.RevokeRequest{Target: target} }
@@ -64,24 +65,26 @@ func TestARoleMustBeEnoughForACall(t *testing.T) {
 				Caller: func(context.Context) (control.Administrator, error) {
 					return control.Administrator{Name: "admin/bob", Role: role}, nil
 				}}
-			done := ""
+
+			handlerCaller := ""
 			_, err := check.Unary(t.Context(), tc.req, &grpc.UnaryServerInfo{FullMethod: tc.method},
-				func(ctx context.Context, _ any) (any, error) { done = txn.Caller(ctx); return nil, nil })
+				func(ctx context.Context, _ any) (any, error) { handlerCaller = txn.Caller(ctx); return nil, nil })
+
 			if role.Includes(tc.least) {
-				if err != nil || done != "admin/bob" {
-					t.Errorf("%s as %s: %v", name, role, err)
+				if err != nil || handlerCaller != "admin/bob" {
+					t.Errorf("%s as %s: got error %v, want the handler to run as admin/bob", name, role, err)
 				}
 				continue
 			}
 			wantKind(t, name+" as "+string(role), err, fault.Denied, "requires the role "+string(tc.least))
-			if done != "" {
-				t.Errorf("%s as %s: was done", name, role)
+			if handlerCaller != "" {
+				t.Errorf("%s as %s: the handler ran, want the call rejected", name, role)
 			}
 		}
 	}
 }
 
-func TestOnlyOwnersUndoWhatProtectsControl(t *testing.T) {
+func TestOnlyOwnersReleaseSensitiveNodesOrResumeControlKeys(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	as := func(role keyring.AdminRole) context.Context {
@@ -89,17 +92,19 @@ func TestOnlyOwnersUndoWhatProtectsControl(t *testing.T) {
 	}
 	owner, operator := as(keyring.Owner), as(keyring.Operator)
 	release := func(ctx context.Context, j *joiner) error {
-		return second(w.Provision.ReleaseNode(ctx, &iapmeshv1.ReleaseNodeRequest{Node: j.id(), Reason: "examined"}))
+		return errOf2(w.Provision.ReleaseNode(ctx, &iapmeshv1.ReleaseNodeRequest{Node: j.id(), Reason: "examined"}))
 	}
+
 	controlKey := w.issue(func(r *iapmeshv1.IssueKeyRequest) { grantsControl(r); r.Name = "ctl" })
 	stolen := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.Name = "stolen" })
 	plain := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.Name = "plain" })
 	thief, proxy := w.joined(stolen, "thief", "eu-west"), w.joined(plain, "px", "eu-west")
 	for _, j := range []*joiner{thief, proxy} {
-		must.Do(t, second(w.Provision.QuarantineNode(owner, &iapmeshv1.QuarantineNodeRequest{Node: j.id(), Reason: "odd"})))
+		must.Do(t, errOf2(w.Provision.QuarantineNode(owner, &iapmeshv1.QuarantineNodeRequest{Node: j.id(), Reason: "odd"})))
 	}
 	w.revokeKey(stolen.ID(), iapmeshv1.Cascade_CASCADE_QUARANTINE)
 	w.settled()
+
 	const needsOwner = "requires the role owner"
 	wantKind(t, "a control node", release(operator, w.firstNode), fault.Denied, needsOwner)
 	wantKind(t, "a node of a revoked key", release(operator, thief), fault.Denied, needsOwner)

@@ -14,22 +14,22 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// upgradedWorld is a mesh that another version has created, and whose node has been upgraded.
-type upgradedWorld struct {
-	*world
+// upgradedFixture is a mesh that an older release created, and whose node has since been upgraded.
+type upgradedFixture struct {
+	*fixture
 	resources iapmeshv1.ConfigServiceServer
 	secrets   iapmeshv1.RegionSecretServiceServer
 }
 
-func startCreatedWith(t *testing.T, createdWith string) *upgradedWorld {
+func startCreatedWith(t *testing.T, createdWith string) *upgradedFixture {
 	t.Helper()
-	w := &upgradedWorld{world: newWorldCreatedWith(t, createdWith).start()}
+	w := &upgradedFixture{fixture: newFixtureCreatedWith(t, createdWith).start()}
 	w.runs(w.firstNode, feature.All().Names())
 	w.Register(w, control.Local{})
 	return w
 }
 
-func (w *upgradedWorld) RegisterService(_ *grpc.ServiceDesc, server any) {
+func (w *upgradedFixture) RegisterService(_ *grpc.ServiceDesc, server any) {
 	switch s := server.(type) {
 	case iapmeshv1.ConfigServiceServer:
 		w.resources = s
@@ -38,7 +38,8 @@ func (w *upgradedWorld) RegisterService(_ *grpc.ServiceDesc, server any) {
 	}
 }
 
-// wantLostRollback checks that one finding names the release and the object, or none if release is empty.
+// wantLostRollback checks that there is exactly one finding about a lost rollback, and that it names the
+// release and the object. An empty release means that no such finding is expected.
 func wantLostRollback(t *testing.T, all []*iapmeshv1.Finding, release, object string) {
 	t.Helper()
 	got := slices.DeleteFunc(all, func(f *iapmeshv1.Finding) bool { return f.Code != diag.FindingRollbackEnds })
@@ -48,11 +49,11 @@ func wantLostRollback(t *testing.T, all []*iapmeshv1.Finding, release, object st
 
 	if len(got) != 1 || !strings.Contains(got[0].Text, "release "+release+" or") ||
 		!slices.Equal(got[0].Objects, []string{object}) {
-		t.Errorf("want the release %q and %s, got %v", release, object, got)
+		t.Errorf("rollback findings = %v, want one that names release %q and %s", got, release, object)
 	}
 }
 
-func TestApplyWarnsWhenItEndsARollback(t *testing.T) {
+func TestApplyWarnsWhenItPreventsRollback(t *testing.T) {
 	t.Parallel()
 	const (
 		settings = "{kind: Settings, name: mesh, issuer: 'https://auth.example.com', sign_in_host: auth.example.com"
@@ -90,7 +91,7 @@ func TestApplyWarnsWhenItEndsARollback(t *testing.T) {
 	}
 }
 
-func TestSetSecretWarnsWhenItEndsARollback(t *testing.T) {
+func TestSetSecretWarnsWhenItPreventsRollback(t *testing.T) {
 	t.Parallel()
 	w := startCreatedWith(t, "")
 	for _, release := range []string{"0.2", ""} {

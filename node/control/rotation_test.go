@@ -22,8 +22,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// scheduled is a key that the first node rotates each week.
-func (w *world) scheduled(name string) keyring.ProvisioningSecret {
+// scheduled issues a key that the first node rotates every week.
+func (w *fixture) scheduled(name string) keyring.ProvisioningSecret {
 	w.t.Helper()
 	return w.issue(func(r *iapmeshv1.IssueKeyRequest) {
 		r.Name, r.Ttl = name, durationpb.New(60*24*time.Hour)
@@ -32,14 +32,14 @@ func (w *world) scheduled(name string) keyring.ProvisioningSecret {
 	})
 }
 
-// ask asks for a rotation now.
-func (w *world) ask(key string) {
+// requestRotation requests an immediate rotation of a scheduled key.
+func (w *fixture) requestRotation(key string) {
 	w.t.Helper()
-	must.Do(w.t, second(w.Provision.RequestKeyRotation(txn.WithCaller(w.t.Context(), "admin/ana"),
+	must.Do(w.t, errOf2(w.Provision.RequestKeyRotation(txn.WithCaller(w.t.Context(), "admin/ana"),
 		&iapmeshv1.RequestKeyRotationRequest{Key: key})))
 }
 
-func (w *world) propose(by *joiner, key string) (keyring.ProvisioningSecret, error) {
+func (w *fixture) propose(by *joiner, key string) (keyring.ProvisioningSecret, error) {
 	w.t.Helper()
 	next, err := keyring.GenerateKey(w.pin, nil)
 	must.Do(w.t, err)
@@ -48,13 +48,13 @@ func (w *world) propose(by *joiner, key string) (keyring.ProvisioningSecret, err
 	return next, err
 }
 
-func (w *world) complete(by *joiner, key, successor string) error {
+func (w *fixture) complete(by *joiner, key, successor string) error {
 	_, err := w.Provision.CompleteRotation(w.t.Context(), by.id(),
 		&iapmeshv1.CompleteRotationRequest{KeyId: key, SuccessorId: successor})
 	return err
 }
 
-// trailer is what a call answers with, beside its message.
+// trailer is a fake gRPC transport stream that records the trailer of a response.
 type trailer struct {
 	grpc.ServerTransportStream
 	md metadata.MD
@@ -62,30 +62,32 @@ type trailer struct {
 
 func (t *trailer) SetTrailer(md metadata.MD) error { t.md = metadata.Join(t.md, md); return nil }
 
-func TestARotatorRotatesItsKeyInTwoPhases(t *testing.T) {
+func TestScheduledRotationProposesThenCompletes(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	secret := w.scheduled("edge")
 	id := secret.ID()
 	if k := w.key(id); k.Rotator != w.firstNode.id() || k.RotateEvery != 7*24*time.Hour ||
 		k.RotateGrace != 24*time.Hour {
-		t.Fatalf("issued: %+v", k)
+		t.Fatalf("issued key = %+v, want the first node as rotator, a weekly rotation and a 24h grace period", k)
 	}
+
 	other := w.joined(w.boot, "other", "eu-west", iapmeshv1.Role_ROLE_CONTROL, iapmeshv1.Role_ROLE_PROXY)
 	_, err := w.propose(w.firstNode, id)
 	wantKind(t, "before its time", err, fault.Conflict, "cannot be rotated again until")
-	w.ask("edge")
+	w.requestRotation("edge")
 	_, err = w.propose(other, id)
 	wantKind(t, "another control node", err, fault.Denied, "not its rotator")
 
 	next, err := w.propose(w.firstNode, id)
 	must.Do(t, err)
 	if k := w.key(next.ID()); !k.Proposed() || k.CreatedBy != "node/"+w.firstNode.id() {
-		t.Fatalf("proposal: %+v", k)
+		t.Fatalf("successor = %+v, want it proposed and created by the rotator", k)
 	}
 	if k := w.key(id); k.State != keyring.KeyActive || k.Successor != "" {
-		t.Errorf("the predecessor changed: %+v", k)
+		t.Errorf("predecessor after the proposal = %+v, want it still active and without a successor", k)
 	}
+
 	early := newJoiner(t, next, "early", "eu-west")
 	_, err = w.Provision.Join(t.Context(), early.attempt())
 	wantKind(t, "join before it is active", err, fault.Unavailable, "becomes active in a moment")
@@ -98,50 +100,54 @@ func TestARotatorRotatesItsKeyInTwoPhases(t *testing.T) {
 		})
 	wantKind(t, "the same, relayed", err, fault.Unavailable, "becomes active in a moment")
 	if len(answer.md.Get(peer.DecidedTrailer)) == 0 {
-		t.Error("the answer does not say that it is the leader's own: it would be asked again and again")
+		t.Error("the response lacks the trailer that marks it as the leader's decision, so the caller would retry indefinitely")
 	}
+
 	w.joined(secret, "by-predecessor", "eu-west")
 	wantKind(t, "another node completes", w.complete(other, id, next.ID()), fault.Denied, "not its rotator")
 
 	written := [2]store.Revision{w.written(state.KeyPath(id)), w.written(state.KeyPath(next.ID()))}
-	must.Do(t, second(w.Provision.ProposeSuccessor(t.Context(), w.firstNode.id(),
+	must.Do(t, errOf2(w.Provision.ProposeSuccessor(t.Context(), w.firstNode.id(),
 		&iapmeshv1.ProposeSuccessorRequest{KeyId: id, SuccessorPublicKey: next.PublicKey()})))
 	if again := [2]store.Revision{w.written(state.KeyPath(id)),
 		w.written(state.KeyPath(next.ID()))}; again != written {
-		t.Error("the same proposal again wrote something")
+		t.Error("repeating the proposal rewrote a key record, want no write")
 	}
+
 	must.Do(t, w.complete(w.firstNode, id, next.ID()))
-	must.Do(t, w.complete(w.firstNode, id, next.ID())) // the answer may have been lost
+	must.Do(t, w.complete(w.firstNode, id, next.ID())) // a retry after a lost response succeeds
 	before, after := w.key(id), w.key(next.ID())
 	if before.State != keyring.KeyRetiring || before.Successor != after.ID || before.RotateRequested ||
 		after.State != keyring.KeyActive || after.Rotator != w.firstNode.id() {
-		t.Errorf("completed: %+v then %+v", before, after)
+		t.Errorf("after completion: old key %+v, new key %+v; want the old key retiring and the new key active with the same rotator",
+			before, after)
 	}
 	if _, err := w.Provision.Join(t.Context(), early.attempt()); err != nil {
-		t.Errorf("the early joiner comes again: %v", err)
+		t.Errorf("Join with the successor after completion failed: %v", err)
 	}
+
 	for action, want := range map[string]int{"key.rotate-request": 1, "key.propose": 1, "key.rotate": 1} {
 		if got := w.auditLog.with(audit.KindRotation, "action", action); len(got) != want {
-			t.Errorf("%d records of %s, want %d", len(got), action, want)
+			t.Errorf("got %d audit records with action %s, want %d", len(got), action, want)
 		}
 	}
 }
 
-func TestAProposalThatNobodyCanCompleteIsRevoked(t *testing.T) {
+func TestOrphanedProposalIsRevoked(t *testing.T) {
 	t.Parallel()
-	for name, end := range map[string]func(w *world, key string) error{
-		"the key is revoked": func(w *world, key string) error {
+	for name, end := range map[string]func(w *fixture, key string) error{
+		"the key is revoked": func(w *fixture, key string) error {
 			_, _, _, err := w.Provision.RevokeKey(context.Background(), "admin/ana",
 				&iapmeshv1.RevokeKeyRequest{Key: key, Cascade: iapmeshv1.Cascade_CASCADE_KEEP})
 			return err
 		},
-		"an operator rotates it": func(w *world, key string) error {
+		"an operator rotates it": func(w *fixture, key string) error {
 			_, _, _, err := w.Provision.RotateKey(context.Background(), "admin/ana",
 				&iapmeshv1.RotateKeyRequest{Key: key, SuccessorPublicKey: public(newKey(w.t))})
 			return err
 		},
-		"its schedule is taken away": func(w *world, key string) error {
-			return second(w.Provision.ScheduleKey(txn.WithCaller(context.Background(), "admin/ana"),
+		"its schedule is taken away": func(w *fixture, key string) error {
+			return errOf2(w.Provision.ScheduleKey(txn.WithCaller(context.Background(), "admin/ana"),
 				&iapmeshv1.ScheduleKeyRequest{Key: key}))
 		},
 	} {
@@ -149,19 +155,21 @@ func TestAProposalThatNobodyCanCompleteIsRevoked(t *testing.T) {
 			t.Parallel()
 			w := start(t)
 			id := w.scheduled("edge").ID()
-			w.ask("edge")
+			w.requestRotation("edge")
 			next, err := w.propose(w.firstNode, id)
 			must.Do(t, err)
 			if found, err := w.view().Keyring.FindKey("edge"); err != nil || found.ID != id {
-				t.Errorf("while it is proposed, the name means %v (%v)", found, err)
+				t.Errorf("FindKey(edge) during the proposal = %v, %v; want the current key", found, err)
 			}
+
 			must.Do(t, end(w, id))
 			if err := w.complete(w.firstNode, id, next.ID()); err == nil {
-				t.Error("it was completed all the same")
+				t.Error("CompleteRotation succeeded, want an error")
 			}
-			w.eventually("end of the proposal", func() bool { return w.key(next.ID()).State == keyring.KeyRevoked })
+
+			w.eventually("the proposed key is revoked", func() bool { return w.key(next.ID()).State == keyring.KeyRevoked })
 			if k := w.key(next.ID()); k.Reason == "" {
-				t.Error("it was revoked without a reason")
+				t.Error("the revoked proposal has no reason, want one")
 			}
 			_, err = w.Provision.Join(t.Context(), newJoiner(t, next, "late", "eu-west").attempt())
 			wantKind(t, "join by it", err, fault.Denied, "revoked")
@@ -169,34 +177,37 @@ func TestAProposalThatNobodyCanCompleteIsRevoked(t *testing.T) {
 	}
 }
 
-func TestAnotherProposalReplacesTheFirst(t *testing.T) {
+func TestNewProposalReplacesPreviousOne(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	id := w.scheduled("edge").ID()
-	w.ask("edge")
+	w.requestRotation("edge")
+
 	lost, err := w.propose(w.firstNode, id)
 	must.Do(t, err)
 	next, err := w.propose(w.firstNode, id)
 	must.Do(t, err)
 	if k := w.key(lost.ID()); k.State != keyring.KeyRevoked || k.Reason != "replaced by proposal "+next.ID() {
-		t.Errorf("the first: %s, %q", k.State, k.Reason)
+		t.Errorf("first proposal: state %s, reason %q; want it revoked as replaced by the second", k.State, k.Reason)
 	}
 	wantKind(t, "complete the first", w.complete(w.firstNode, id, lost.ID()), fault.Conflict, "revoked")
 	must.Do(t, w.complete(w.firstNode, id, next.ID()))
-	w.ask("edge")
+
+	w.requestRotation("edge")
 	_, err = w.Provision.ProposeSuccessor(t.Context(), w.firstNode.id(),
 		&iapmeshv1.ProposeSuccessorRequest{KeyId: next.ID(), SuccessorPublicKey: lost.PublicKey()})
 	wantKind(t, "a key that was revoked proposed again", err, fault.Conflict, "a provisioning key")
 }
 
-func TestSchedulesThatAreRefused(t *testing.T) {
+func TestScheduleKeyRejectsInvalidRequests(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	id := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.Name = "edge" }).ID()
 	week := durationpb.New(7 * 24 * time.Hour)
 	gone := w.joined(w.boot, "gone", "eu-west")
-	must.Do(t, second2(w.Provision.Revoke(t.Context(), "admin/ana",
+	must.Do(t, errorOf3(w.Provision.Revoke(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "gone"})))
+
 	for name, tc := range map[string]struct {
 		req  *iapmeshv1.ScheduleKeyRequest
 		kind fault.Kind
@@ -215,18 +226,20 @@ func TestSchedulesThatAreRefused(t *testing.T) {
 		_, err := w.Provision.ScheduleKey(txn.WithCaller(t.Context(), "admin/ana"), tc.req)
 		wantKind(t, name, err, tc.kind, tc.says)
 	}
+
 	_, err := w.Provision.RequestKeyRotation(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.RequestKeyRotationRequest{Key: id})
 	wantKind(t, "ask without a schedule", err, fault.Conflict, "no schedule")
 	if k := w.key(id); k.Scheduled() || k.RotateRequested {
-		t.Errorf("it has a schedule all the same: %+v", k)
+		t.Errorf("key after the rejected requests = %+v, want no schedule and no requested rotation", k)
 	}
+
 	_, _, err = w.Provision.IssueKey(t.Context(), "admin/ana", &iapmeshv1.IssueKeyRequest{
 		PublicKey: public(newKey(t)), Name: "x", Grants: []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY},
 		RotateEvery: week, Rotator: "none",
 	})
 	wantKind(t, "issue with an unknown rotator", err, fault.NotFound, "no node")
 	if got := provision.Keys(w.view()); len(got) != 2 {
-		t.Errorf("%d keys: a refused one was issued", len(got))
+		t.Errorf("keys after the rejected IssueKey = %d, want 2", len(got))
 	}
 }

@@ -12,40 +12,44 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// wantWarning fails unless the warnings of a kind are one with this text, or none if it is empty.
-func (w *world) wantWarning(when string, kind iapmeshv1.WarningKind, want string) {
+// wantWarning checks that there is exactly one warning of a kind and that it contains want. An empty want
+// means that no such warning is expected.
+func (w *fixture) wantWarning(when string, kind iapmeshv1.WarningKind, want string) {
 	w.t.Helper()
 	got := slices.DeleteFunc(w.Warnings(w.t.Context(), w.view()),
 		func(a *iapmeshv1.Warning) bool { return a.Kind != kind })
 	if len(got) != min(len(want), 1) || want != "" && !strings.Contains(got[0].Text, want) {
-		w.t.Errorf("%s: %v, want %q", when, got, want)
+		w.t.Errorf("%s: warnings = %v, want %q", when, got, want)
 	}
 }
 
-func TestARouteWarningFollowsTheProxiesOfItsRegion(t *testing.T) {
+func TestRouteWarningTracksProxiesOfUpstreamRegion(t *testing.T) {
 	t.Parallel()
 	const route = iapmeshv1.WarningKind_WARNING_KIND_ROUTE
 	w := startRegions(t)
 	key := w.issue(private)
 	w.proxyIn("eu-west", "front")
 	w.wantWarning("without routes", route, "")
+
 	w.applies(strings.NewReplacer(`:1"}]`, `:1", region: plant}]`, "authenticated", "anyone").Replace(restoredYAML))
 	w.allNodesReport()
 	w.wantWarning("before the join", route, "route echo cannot be served: no proxy can reach the upstreams in "+
 		"region plant: none has joined")
+
 	plant := w.inPlant(key, "plant-1")
 	w.wantWarning("before its first report", route, "")
 	w.pass(keyring.LiveWithin+1, plant)
 	w.wantWarning("while it is silent", route, "plant-1 is down or unreachable")
 	w.allNodesReport()
 	w.wantWarning("when it reports", route, "")
+
 	w.Reports.Set(plant.id(), &iapmeshv1.NodeReport{Problem: "a newer format", Features: feature.All().Names()})
 	w.wantWarning("while it answers 503", route, "plant-1 cannot use the state")
 	w.revokeNode(plant)
 	w.wantWarning("after its revocation", route, "plant-1 is revoked")
 }
 
-func TestAMissingClientSecretIsARouteWarning(t *testing.T) {
+func TestMissingClientSecretRaisesRouteWarning(t *testing.T) {
 	t.Parallel()
 	const route = iapmeshv1.WarningKind_WARNING_KIND_ROUTE
 	w := startRegions(t)
@@ -57,11 +61,12 @@ func TestAMissingClientSecretIsARouteWarning(t *testing.T) {
 	w.wantWarning("with it", route, "")
 }
 
-func TestAMeshWithoutAnAggregatorWarnsAtOnce(t *testing.T) {
+func TestLosingOnlyAggregatorWarnsImmediately(t *testing.T) {
 	t.Parallel()
 	const audit, role = iapmeshv1.WarningKind_WARNING_KIND_AUDIT, iapmeshv1.Role_ROLE_AGGREGATOR
 	w := start(t)
 	w.wantWarning("while it is set up", audit, "")
+
 	key := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.Grants = []iapmeshv1.Role{role} })
 	w.revokeNode(w.joined(key, "first", "eu-west", role))
 	w.wantWarning("when the only one is gone", audit, "the mesh has no aggregator")
@@ -81,10 +86,12 @@ func TestUpstreamWarningsExplainProxiesAndRegions(t *testing.T) {
 			FailingUpstreams: []*iapmeshv1.FailingUpstream{{Route: "echo", Upstream: url, Error: "timeout"}}})
 	}
 	w.allNodesReport()
+
 	fails("unix:/a")
 	w.wantWarning("a misspelt region", upstream, "timeout. Its region us-eest has no proxy")
 	fails("node://far")
 	w.wantWarning("a proxy that runs", upstream, "timeout. This proxy serves routes echo, wiki")
+
 	w.pass(keyring.LiveWithin+1, far)
 	fails("node://far")
 	w.wantWarning("a proxy that is down", upstream, "")

@@ -16,17 +16,18 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// crowd is a mesh of many proxies, whose leader runs a round only when the test says so.
-type crowd struct {
-	*world
+// largeMesh is a mesh of many proxies. Its leader runs a round of tasks only when the test triggers one.
+type largeMesh struct {
+	*fixture
 	proxies []*joiner
 	next    func(context.Context, bool) ([]string, error)
 }
 
-// newCrowd writes the records of the proxies, and lets the leader make all that they need.
-func newCrowd(t testing.TB, proxies, regions int, changes ...func(*control.Config)) *crowd {
+// newLargeMesh writes the proxies' records directly, and then runs the leader's tasks until nothing is left
+// to do.
+func newLargeMesh(t testing.TB, proxies, regions int, changes ...func(*control.Config)) *largeMesh {
 	t.Helper()
-	w := &crowd{world: newWorld(t)}
+	w := &largeMesh{fixture: newFixture(t)}
 	for _, change := range changes {
 		w.configure(change)
 	}
@@ -38,6 +39,7 @@ func newCrowd(t testing.TB, proxies, regions int, changes ...func(*control.Confi
 		})
 	})
 	w.awaitLeadership(w.Controller)
+
 	var puts []store.Entry
 	for i := range proxies {
 		j, now := &joiner{t: t, node: newKey(t), session: newKey(t)}, w.clock.now()
@@ -53,20 +55,21 @@ func newCrowd(t testing.TB, proxies, regions int, changes ...func(*control.Confi
 	for batch := range slices.Chunk(puts, store.MaxOps) {
 		w.write(batch...)
 	}
+
 	w.next = w.Rounds()
 	w.settle()
 	return w
 }
 
-func (w *crowd) round(ticked bool) []string {
+func (w *largeMesh) round(ticked bool) []string {
 	w.t.Helper()
 	ran, err := w.next(w.t.Context(), ticked)
 	must.Do(w.t, err)
 	return ran
 }
 
-// settle runs rounds until all tasks have had their turn without a commit.
-func (w *crowd) settle() {
+// settle runs rounds until every task has run once without making a commit.
+func (w *largeMesh) settle() {
 	w.t.Helper()
 	for quiet := 0; quiet <= control.MaxTurn; quiet++ {
 		before := w.view().Revision
@@ -77,38 +80,39 @@ func (w *crowd) settle() {
 	}
 }
 
-func TestALargeMeshRunsTasksOnlyWhenTheyAreDue(t *testing.T) {
+func TestLargeMeshRunsTasksOnlyWhenDue(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
-	w := newCrowd(t, 300, 2)
+	w := newLargeMesh(t, 300, 2)
 	all, _ := w.Rounds()(t.Context(), true)
 	if ran := w.round(false); len(ran) > 0 {
-		t.Errorf("without a reason it runs %q", ran)
+		t.Errorf("a round without a tick or a change ran %q, want no tasks", ran)
 	}
+
 	var turns []string
 	for range 3 {
 		ran := w.round(true)
 		if turns = append(turns, ran...); len(ran) > 2*len(all)/3 {
-			t.Errorf("an idle tick runs %q", ran)
+			t.Errorf("an idle tick ran %q, want at most two thirds of all tasks", ran)
 		}
 	}
 	for _, name := range all {
 		if !slices.Contains(turns, name) {
-			t.Errorf("%q has had no turn", name)
+			t.Errorf("task %q did not run in three ticks", name)
 		}
 	}
 
 	px := w.proxies[0]
-	for range 3 { // whichever tasks have their turn
+	for range 3 { // repeat, so that the result does not depend on which tasks are due
 		w.write(state.PutRevocation(&keyring.Revocation{Kind: keyring.RevokeSession, Value: "s", At: w.clock.now()}))
 		if ran := w.round(false); slices.Contains(ran, "update recipient groups") {
-			t.Errorf("a commit without nodes runs %q", ran)
+			t.Errorf("a commit that changes no node ran %q, want no update of the recipient groups", ran)
 		}
 		w.round(true)
 		w.allNodesReport()
 		if ran := w.round(true); !slices.Contains(ran, "record what is in force everywhere") {
-			t.Errorf("acknowledgements run only %q", ran)
+			t.Errorf("the round after the nodes' reports ran %q, want it to record what is in force", ran)
 		}
 	}
 
@@ -117,38 +121,39 @@ func TestALargeMeshRunsTasksOnlyWhenTheyAreDue(t *testing.T) {
 	must.Do(t, err)
 	w.write(state.PutNode(&revoked))
 	if w.round(false); w.view().Keyring.Groups[keyring.GroupProxies].Version == version {
-		t.Error("the keys that a revoked node has wait for a tick")
+		t.Error("the proxies' group key was not rotated after the revocation, want a rotation without waiting for a tick")
 	}
 	if w.view().Keyring.ActiveSessionKey(px.id()) != nil {
-		t.Error("the session key of a revoked node waits for a tick")
+		t.Error("the revoked node's session key is still active, want it revoked without waiting for a tick")
 	}
 }
 
-func TestTimeAloneMakesATaskOfALargeMeshRun(t *testing.T) {
+func TestLargeMeshRunsTimeBasedTaskWithoutChanges(t *testing.T) {
 	t.Parallel()
-	w := newCrowd(t, 200, 1)
+	w := newLargeMesh(t, 200, 1)
 	w.write(state.PutRevocation(&keyring.Revocation{Kind: keyring.RevokeSession, Value: "s-1", At: w.clock.now(),
 		ExpiresAt: w.clock.now().Add(time.Second)}))
 	w.settle()
+
 	w.clock.advance(2 * time.Second)
 	for range control.MaxTurn {
 		w.round(true)
 	}
 	if w.view().Keyring.Revocations[keyring.RevokeSession]["s-1"] != nil {
-		t.Error("the revocation is still there")
+		t.Error("the expired revocation is still stored, want it pruned")
 	}
 }
 
-// An operation is one tick of the leader, on average.
-// Budget: 2 ms of CPU time per second with 5,000 nodes, which is missed.
+// BenchmarkRoundWithNothingDue measures an average idle tick of the leader. The budget is 2 ms of CPU time
+// per second with 5,000 nodes, and it is currently not met.
 func BenchmarkRoundWithNothingDue(b *testing.B) {
 	for _, proxies := range []int{500, 5000} {
 		b.Run(fmt.Sprint(proxies), func(b *testing.B) {
-			w := newCrowd(b, proxies, proxies/25)
+			w := newLargeMesh(b, proxies, proxies/25)
 			before := w.view().Revision
 			loopWithCPUTime(b, func() { w.round(true) })
 			if w.view().Revision != before {
-				b.Error("something was due")
+				b.Error("the leader made a commit, want an idle mesh")
 			}
 		})
 	}

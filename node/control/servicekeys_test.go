@@ -13,7 +13,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestAServicesKeyIsRotatedByScheduleAndNoNodeJoinsWithIt(t *testing.T) {
+func TestServiceKeyRotatesOnScheduleAndCannotJoinNodes(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	day := 24 * time.Hour
@@ -21,11 +21,12 @@ func TestAServicesKeyIsRotatedByScheduleAndNoNodeJoinsWithIt(t *testing.T) {
 		r.Name, r.Service, r.Grants, r.MaxUses = "", "ci-shop", nil, nil
 		r.RotateEvery, r.RotateGrace, r.Rotator = durationpb.New(30*day), durationpb.New(day), "founder"
 	}
+
 	unknown := &iapmeshv1.IssueKeyRequest{PublicKey: public(newKey(t))}
 	forService(unknown)
 	_, _, err := w.Provision.IssueKey(t.Context(), "admin/ana", unknown)
 	wantKind(t, "a service that is not defined", err, fault.NotFound, `there is no service "ci-shop"`)
-	must.Do(t, second(w.Apply(t.Context(), "admin/ana", apply(t, "kind: Service\nname: ci-shop\n"))))
+	must.Do(t, errOf2(w.Apply(t.Context(), "admin/ana", apply(t, "kind: Service\nname: ci-shop\n"))))
 
 	secret := w.issue(forService)
 	_, err = w.Provision.Join(t.Context(), newJoiner(t, secret, "px", "eu-west").attempt())
@@ -40,43 +41,47 @@ func TestAServicesKeyIsRotatedByScheduleAndNoNodeJoinsWithIt(t *testing.T) {
 	must.Do(t, w.complete(w.firstNode, secret.ID(), next.ID()))
 	for _, id := range []string{secret.ID(), next.ID()} {
 		if k := w.key(id); k.Service != "ci-shop" || k.Name != "ci-shop" || k.CheckService(w.clock.now()) != nil {
-			t.Errorf("after the rotation: %+v", k)
+			t.Errorf("key after the rotation = %+v, want a valid key of service ci-shop", k)
 		}
 	}
+
 	w.clock.advance(day + 2*keyring.Skew)
 	wantKind(t, "after the grace period", w.key(secret.ID()).CheckService(w.clock.now()), fault.Denied, "its successor")
 }
 
-func TestTheStatusWarnsBeforeAServicesKeyExpires(t *testing.T) {
+func TestStatusWarnsBeforeServiceKeyExpires(t *testing.T) {
 	t.Parallel()
 	w := start(t)
-	must.Do(t, second(w.Apply(t.Context(), "admin/ana", apply(t, "kind: Service\nname: ci-shop\n"))))
+	must.Do(t, errOf2(w.Apply(t.Context(), "admin/ana", apply(t, "kind: Service\nname: ci-shop\n"))))
 	issue := func(name string, ttl time.Duration) {
 		w.issue(func(r *iapmeshv1.IssueKeyRequest) {
 			r.Name, r.Service, r.Grants, r.MaxUses, r.Ttl = name, "ci-shop", nil, nil, durationpb.New(ttl)
 		})
 	}
 	issue("long", 90*24*time.Hour)
+
 	warnings := func() string {
 		status, err := w.Status(t.Context())
 		must.Do(t, err)
 		var out []string
 		for _, a := range status.Warnings {
-			if a.Kind == iapmeshv1.WarningKind_WARNING_KIND_OWNER_PROFILE { // it lasts as long as the key
+			if a.Kind == iapmeshv1.WarningKind_WARNING_KIND_OWNER_PROFILE { // the owner's profile expires at the same time as the key
 				continue
 			}
 			out = append(out, a.Text+" "+a.Command)
 		}
 		return strings.Join(out, "\n")
 	}
+
 	w.clock.advance(82 * 24 * time.Hour)
-	issue("short", 24*time.Hour) // it is meant to end
+	issue("short", 24*time.Hour) // a short-lived key is meant to expire, and raises no warning
 	if got := warnings(); got != "" {
-		t.Errorf("too early: %s", got)
+		t.Errorf("warnings 8 days before the expiry = %q, want none", got)
 	}
+
 	w.clock.advance(25 * time.Hour)
 	if got := warnings(); !strings.Contains(got, "After that, calls from service ci-shop will be refused") ||
 		!strings.HasSuffix(got, "iapmesh key rotate long") || strings.Contains(got, "\n") {
-		t.Errorf("%q", got)
+		t.Errorf("warnings 7 days before the expiry = %q, want a single one that suggests \"iapmesh key rotate long\"", got)
 	}
 }

@@ -17,14 +17,14 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// silence lets all nodes report but these.
-func (w *crowd) silence(dead ...*joiner) {
+// silence advances the clock while all nodes except the dead ones report.
+func (w *largeMesh) silence(dead ...*joiner) {
 	w.clock.advance(2 * keyring.LiveWithin)
 	w.allNodesReport(dead...)
 }
 
 // addFormer writes the records of proxies that left long ago.
-func (w *crowd) addFormer(count int) {
+func (w *largeMesh) addFormer(count int) {
 	puts := make([]store.Entry, count)
 	for i := range puts {
 		n := *w.node(w.proxies[0])
@@ -36,14 +36,14 @@ func (w *crowd) addFormer(count int) {
 	}
 }
 
-func (w *crowd) statusFor(req *iapmeshv1.GetStatusRequest) *iapmeshv1.Status {
+func (w *largeMesh) statusFor(req *iapmeshv1.GetStatusRequest) *iapmeshv1.Status {
 	w.t.Helper()
 	s, err := w.StatusFor(w.t.Context(), req)
 	must.Do(w.t, err)
 	return s
 }
 
-// subjectsOf lists the warnings of a kind, each as subject and count.
+// subjectsOf lists the warnings of a kind, each formatted as "subject count".
 func subjectsOf(s *iapmeshv1.Status, kind string) (out []string) {
 	for _, w := range s.Warnings {
 		if w.Kind.String() == "WARNING_KIND_"+strings.ToUpper(kind) {
@@ -53,20 +53,23 @@ func subjectsOf(s *iapmeshv1.Status, kind string) (out []string) {
 	return out
 }
 
-func TestASummaryListsOnlyWhatIsWrong(t *testing.T) {
+func TestStatusSummaryOmitsHealthyProxies(t *testing.T) {
 	t.Parallel()
-	w := newCrowd(t, 60, 20)
+	w := newLargeMesh(t, 60, 20)
 	w.addFormer(7)
 	w.silence(w.proxies[0], w.proxies[1], w.proxies[21], w.proxies[41]) // one of region-0, and all of region-1
 	w.Reports.Set(w.proxies[2].id(), &iapmeshv1.NodeReport{Revision: state.RevisionProto(w.view().Revision),
 		Sessions: 5, FailingUpstreams: []*iapmeshv1.FailingUpstream{{Route: "app"}}})
+
 	complete := w.statusFor(nil)
 	if len(complete.Nodes) != 68 || complete.Regions != nil || complete.NodesGone != 0 {
-		t.Errorf("the complete status has %d nodes, and the regions %v", len(complete.Nodes), complete.Regions)
+		t.Errorf("the complete status has %d nodes and the regions %v, want 68 nodes and no region summary",
+			len(complete.Nodes), complete.Regions)
 	}
 	if s := w.statusFor(&iapmeshv1.GetStatusRequest{OmitGone: true}); len(s.Nodes) != 61 || s.NodesGone != 7 {
-		t.Errorf("%d nodes are listed, and %d are gone", len(s.Nodes), s.NodesGone)
+		t.Errorf("with OmitGone, %d nodes are listed and %d are gone, want 61 and 7", len(s.Nodes), s.NodesGone)
 	}
+
 	for region, want := range map[string]string{
 		"":         "founder px-0 px-1 px-21 px-41 px-2",
 		"region-3": "founder px-0 px-1 px-21 px-41 px-2 px-23 px-3 px-43",
@@ -77,44 +80,48 @@ func TestASummaryListsOnlyWhatIsWrong(t *testing.T) {
 			names = append(names, n.Node.Name)
 		}
 		if got := strings.Join(names, " "); got != want || s.NodesGone != 7 || len(s.Regions) != 21 {
-			t.Errorf("region %q: %s, want %s; %d gone, %d regions", region, got, want, s.NodesGone, len(s.Regions))
+			t.Errorf("summary for region %q lists %s, want %s; %d nodes gone and %d regions, want 7 and 21",
+				region, got, want, s.NodesGone, len(s.Regions))
 		}
 		first := &iapmeshv1.RegionStatus{Name: "region-0", Nodes: 3, Active: 3, Up: 2, Proxies: 3, Serving: 2}
 		if !proto.Equal(s.Regions[1], first) {
-			t.Errorf("%v, want %v", s.Regions[1], first)
+			t.Errorf("status of region-0 = %v, want %v", s.Regions[1], first)
 		}
 		if !slices.EqualFunc(s.Warnings, complete.Warnings, func(a, b *iapmeshv1.Warning) bool { return proto.Equal(a, b) }) {
 			t.Errorf("the warnings are %v, want %v", s.Warnings, complete.Warnings)
 		}
 	}
+
 	if got := subjectsOf(complete, "region_down"); !slices.Equal(got, []string{"region-1 0"}) {
-		t.Errorf("down: %q", got)
+		t.Errorf("region_down warnings = %q, want only region-1", got)
 	}
 }
 
-// watchedCrowd is a crowd whose leader has metrics.
-func watchedCrowd(t testing.TB, proxies, regions int) (*crowd, *prometheus.Registry) {
+// newMeshWithMetrics returns a large mesh and the registry that holds its leader's metrics.
+func newMeshWithMetrics(t testing.TB, proxies, regions int) (*largeMesh, *prometheus.Registry) {
 	registry := prometheus.NewRegistry()
-	return newCrowd(t, proxies, regions, func(c *control.Config) { c.Registerer = registry }), registry
+	return newLargeMesh(t, proxies, regions, func(c *control.Config) { c.Registerer = registry }), registry
 }
 
 func TestWarningsDoNotGrowWithDeadNodes(t *testing.T) {
 	t.Parallel()
-	w, registry := watchedCrowd(t, 60, 12)
+	w, registry := newMeshWithMetrics(t, 60, 12)
 	w.silence(append(w.proxies, w.firstNode)...)
+
 	complete, summary := w.statusFor(nil), w.statusFor(&iapmeshv1.GetStatusRequest{Summary: true})
 	for _, s := range []*iapmeshv1.Status{complete, summary} {
 		if got := subjectsOf(s, "node_down"); !slices.Equal(got, []string{"many nodes 60"}) {
-			t.Errorf("down: %q", got)
+			t.Errorf("node_down warnings = %q, want one merged warning for 60 nodes", got)
 		}
 	}
 	if all, merged := subjectsOf(complete, "region_down"), subjectsOf(summary, "region_down"); len(all) != 12 ||
 		!slices.Equal(merged, []string{"many regions 12"}) {
-		t.Errorf("regions that are down: %q, and in the summary %q", all, merged)
+		t.Errorf("region_down warnings = %q, and %q in the summary; want 12, and one merged warning", all, merged)
 	}
+
 	series := warningSeries(t, registry)
 	if !slices.Equal(series["node_down"], []float64{60}) || len(series["region_down"]) != 12 {
-		t.Errorf("the series are %v", series)
+		t.Errorf("iapmesh_warnings series = %v, want one node_down series with value 60 and 12 region_down series", series)
 	}
 }
 
@@ -133,25 +140,28 @@ func warningSeries(t *testing.T, registry *prometheus.Registry) map[string][]flo
 	return series
 }
 
-func TestASmallMeshMergesDeadNodesExceptInItsCompleteStatus(t *testing.T) {
+func TestSmallMeshMergesNodeWarningsExceptInFullStatus(t *testing.T) {
 	t.Parallel()
-	w, registry := watchedCrowd(t, 49, 1)
+	w, registry := newMeshWithMetrics(t, 49, 1)
 	w.addFormer(3)
 	w.silence(w.proxies[:5]...)
 	if got := subjectsOf(w.statusFor(&iapmeshv1.GetStatusRequest{Summary: true}), "node_down"); len(got) != 5 {
-		t.Errorf("a few are down: %q", got)
+		t.Errorf("node_down warnings with 5 nodes down = %q, want 5 separate warnings", got)
 	}
+
 	w.silence(w.proxies[1:]...)
 	for _, req := range []*iapmeshv1.GetStatusRequest{{Summary: true}, {OmitGone: true}} {
 		s := w.statusFor(req)
 		if got := subjectsOf(s, "node_down"); !slices.Equal(got, []string{"many nodes 48"}) || len(s.Nodes) != 50 ||
 			s.Regions != nil {
-			t.Errorf("%v: down are %q, of %d nodes, and the regions %v", req, got, len(s.Nodes), s.Regions)
+			t.Errorf("request %v: node_down warnings = %q, %d nodes, regions %v; want one merged warning for 48 nodes, 50 nodes and no regions",
+				req, got, len(s.Nodes), s.Regions)
 		}
 	}
 	if got := warningSeries(t, registry)["node_down"]; !slices.Equal(got, []float64{48}) {
-		t.Errorf("the series are %v", got)
+		t.Errorf("node_down series = %v, want [48]", got)
 	}
+
 	var names []string
 	for _, warning := range w.statusFor(nil).Warnings {
 		if warning.Kind == iapmeshv1.WarningKind_WARNING_KIND_NODE_DOWN {
@@ -159,13 +169,14 @@ func TestASmallMeshMergesDeadNodesExceptInItsCompleteStatus(t *testing.T) {
 		}
 	}
 	if len(names) != 48 || !slices.IsSorted(names) {
-		t.Errorf("the complete status warns of %v", names)
+		t.Errorf("the complete status has node_down warnings for %v, want 48 nodes sorted by name", names)
 	}
 }
 
-// The mesh has 5,000 proxies in 200 regions, of which 200 are down, and 36,500 former ones.
+// BenchmarkStatusOfALargeMesh uses a mesh with 5,000 proxies in 200 regions. 200 of the proxies are down,
+// and another 36,500 have left.
 func BenchmarkStatusOfALargeMesh(b *testing.B) {
-	w, registry := watchedCrowd(b, 5000, 200)
+	w, registry := newMeshWithMetrics(b, 5000, 200)
 	w.addFormer(36500)
 	w.silence(w.proxies[:200]...)
 	for _, req := range []*iapmeshv1.GetStatusRequest{{Summary: true}, {OmitGone: true}, {}} {
@@ -175,5 +186,5 @@ func BenchmarkStatusOfALargeMesh(b *testing.B) {
 			b.ReportMetric(float64(len(encoded)), "bytes")
 		})
 	}
-	b.Run("scrape", func(b *testing.B) { loopWithCPUTime(b, func() { must.Do(b, second(registry.Gather())) }) })
+	b.Run("scrape", func(b *testing.B) { loopWithCPUTime(b, func() { must.Do(b, errOf2(registry.Gather())) }) })
 }

@@ -27,8 +27,8 @@ import (
 
 const usedToken = "the token has admitted another node"
 
-// pods is a mesh with the key "pods", which demands a platform's token.
-type pods struct {
+// tokenMesh is a mesh with the provisioning key "pods", which requires a token from a workload platform.
+type tokenMesh struct {
 	*churn
 	platform *platformtest.Platform
 }
@@ -41,9 +41,9 @@ func demandToken(p *platformtest.Platform) func(*iapmeshv1.IssueKeyRequest) {
 	}
 }
 
-func startPods(t *testing.T, adjust func(*iapmeshv1.IssueKeyRequest)) *pods {
+func startPods(t *testing.T, adjust func(*iapmeshv1.IssueKeyRequest)) *tokenMesh {
 	t.Helper()
-	p := &pods{startChurn(t), platformtest.Start(t)}
+	p := &tokenMesh{startChurn(t), platformtest.Start(t)}
 	p.secret = p.issue(func(r *iapmeshv1.IssueKeyRequest) {
 		demandToken(p.platform)(r)
 		if adjust != nil {
@@ -53,20 +53,22 @@ func startPods(t *testing.T, adjust func(*iapmeshv1.IssueKeyRequest)) *pods {
 	return p
 }
 
-func (p *pods) token() string {
+func (p *tokenMesh) token() string {
 	return p.platform.Pod("iapmesh:join:pods@mesh.test", p.clock.now(), nil)
 }
 
-func (p *pods) pod(token string) *joiner {
+func (p *tokenMesh) pod(token string) *joiner {
 	p.count++
 	j := newJoiner(p.t, p.secret, fmt.Sprint("pod-", p.count), "eu-west")
 	j.body.Features, j.body.Token = feature.All().Names(), token
 	return j
 }
 
-func (p *pods) join(j *joiner) error { return second(p.Provision.Join(p.t.Context(), j.attempt())) }
+func (p *tokenMesh) join(j *joiner) error {
+	return errOf2(p.Provision.Join(p.t.Context(), j.attempt()))
+}
 
-func (p *pods) rotate() {
+func (p *tokenMesh) rotate() {
 	next, err := keyring.GenerateKey(p.pin, nil)
 	must.Do(p.t, err)
 	_, _, _, err = p.Provision.RotateKey(p.t.Context(), "admin/ana", &iapmeshv1.RotateKeyRequest{Key: p.secret.ID(),
@@ -75,8 +77,8 @@ func (p *pods) rotate() {
 	p.secret = next
 }
 
-// recordsOfKey returns the details of what was recorded of joins with the key.
-func (p *pods) recordsOfKey(decision string) (details []map[string]string) {
+// recordsOfKey returns the details of the key's join audit records that have the given decision.
+func (p *tokenMesh) recordsOfKey(decision string) (details []map[string]string) {
 	p.auditLog.mu.Lock()
 	defer p.auditLog.mu.Unlock()
 	for _, r := range p.auditLog.records {
@@ -87,10 +89,11 @@ func (p *pods) recordsOfKey(decision string) (details []map[string]string) {
 	return details
 }
 
-func TestWithoutItsTokenAKeyChangesAndTellsNothing(t *testing.T) {
+func TestJoinWithoutValidTokenChangesAndRevealsNothing(t *testing.T) {
 	t.Parallel()
 	p := startPods(t, func(r *iapmeshv1.IssueKeyRequest) { r.MaxUses = proto.Uint32(1) })
 	real := p.pod(p.token())
+
 	tryAll := func() (answers []string) {
 		before := p.written(state.KeyPath(p.secret.ID()))
 		for _, token := range []string{"", "a.b.c", p.platform.Pod("vault", p.clock.now(), nil),
@@ -105,55 +108,60 @@ func TestWithoutItsTokenAKeyChangesAndTellsNothing(t *testing.T) {
 				answers = append(answers, fmt.Sprint(err))
 			}
 			if id := p.Provision.TokenID(t.Context(), p.secret.ID(), token); id != "" {
-				t.Errorf("a stranger has the rate of token %s", id)
+				t.Errorf("TokenID of an invalid token = %s, want none, so that it gets no rate limit of its own", id)
 			}
 		}
 		if refused := p.recordsOfKey("refused"); len(refused) > 0 || p.written(state.KeyPath(p.secret.ID())) != before {
-			t.Errorf("strangers have changed the key, or caused records: %v", refused)
+			t.Errorf("joins with invalid tokens changed the key or wrote audit records: %v", refused)
 		}
 		return answers
 	}
+
 	unused := tryAll()
 	must.Do(t, p.join(real))
 	usedUp := tryAll()
 	p.revokeKey(p.secret.ID(), iapmeshv1.Cascade_CASCADE_KEEP)
 	if diff := cmp.Diff(unused, usedUp) + cmp.Diff(unused, tryAll()); diff != "" {
-		t.Errorf("strangers learn the state of the key:\n%s", diff)
+		t.Errorf("the errors for invalid tokens reveal the state of the key:\n%s", diff)
 	}
 	wantKind(t, "a token for a revoked key", p.join(p.pod(p.token())), fault.Denied, "revoked")
 
 	admitted, voucher := p.recordsOfKey("admitted"), p.node(real).Voucher
 	if len(admitted) != 1 || admitted[0]["issuer"] != p.platform.URL || admitted[0]["vouched_for"] != platformtest.Subject ||
 		voucher.Issuer != p.platform.URL || voucher.Subject != platformtest.Subject {
-		t.Errorf("who has vouched: %v, %+v", admitted, voucher)
+		t.Errorf("admission records = %v, voucher = %+v; want one record, and the platform's issuer and subject in both",
+			admitted, voucher)
 	}
+
 	for part := range strings.SplitSeq(real.body.Token, ".") {
 		if strings.Contains(fmt.Sprint(admitted), part) {
-			t.Error("the token is in the audit log")
+			t.Error("the audit log contains part of the token")
 		}
 		for _, e := range p.entries() {
 			if bytes.Contains(e.Value, []byte(part)) {
-				t.Errorf("the token is in %s", e.Key)
+				t.Errorf("the stored record %s contains part of the token", e.Key)
 			}
 		}
 	}
 }
 
-func TestATokenAdmitsOneNode(t *testing.T) {
+func TestJoinTokenAdmitsOnlyOneNode(t *testing.T) {
 	t.Parallel()
 	p := startPods(t, nil)
 	token := p.token()
 	first, other := p.pod(token), p.pod(p.token())
+
 	must.Do(t, p.join(first))
 	must.Do(t, p.join(other))
-	must.Do(t, p.join(first)) // its answer was lost
+	must.Do(t, p.join(first)) // a retry after a lost response succeeds
 	first.body.Token = p.token()
 	must.Do(t, p.join(first))
 	first.body.Token = other.body.Token
 	wantKind(t, "a repeated join with another node's token", p.join(first), fault.Denied, usedToken)
 	if uses := p.key(p.secret.ID()).Uses; uses != 2 {
-		t.Errorf("%d uses", uses)
+		t.Errorf("uses of the key = %d, want 2", uses)
 	}
+
 	refuses := func(when string) {
 		t.Helper()
 		for _, spelling := range []string{token, p.platform.Twin(token)} {
@@ -161,52 +169,59 @@ func TestATokenAdmitsOneNode(t *testing.T) {
 		}
 	}
 	refuses("while its node is there")
-	must.Do(t, second(p.Provision.RemoveNode(t.Context(), &iapmeshv1.RemoveNodeRequest{Node: first.id()})))
+	must.Do(t, errOf2(p.Provision.RemoveNode(t.Context(), &iapmeshv1.RemoveNodeRequest{Node: first.id()})))
 	refuses("after its node was deleted")
+
 	p.enable(feature.FormerNodes)
 	p.write(state.PutFormer(p.node(first)))
 	at, err := p.engine.Commit(t.Context(), store.Txn{Deletes: []string{state.NodePath(first.id())}})
 	must.Do(t, err)
-	must.Do(t, second(p.source.WaitRevision(t.Context(), at)))
+	must.Do(t, errOf2(p.source.WaitRevision(t.Context(), at)))
 	refuses("of a former node")
+
 	if refused := p.recordsOfKey("refused"); len(refused) != 1+3 || refused[1]["vouched_for"] != platformtest.Subject {
-		t.Errorf("each token may cause three records: %v", refused)
+		t.Errorf("audit records of refused joins = %v, want 4, because each token causes at most three", refused)
 	}
 	if counted := p.auditLog.counted.Load(); counted != 3 {
-		t.Errorf("%d of the other 3 refusals are counted", counted)
+		t.Errorf("refusals that were only counted = %d, want 3", counted)
 	}
+
 	p.rotate()
 	refuses("with the key's successor")
 	must.Do(t, p.join(p.pod(p.token())))
 }
 
-func TestOnlyJoinsWaitForTheIssuer(t *testing.T) {
+func TestIssuerOutageAffectsOnlyJoins(t *testing.T) {
 	t.Parallel()
 	p := startPods(t, nil)
 	p.platform.Down.Store(true)
 	pod := p.pod(p.token())
 	wantKind(t, "the issuer does not answer", p.join(pod), fault.Unavailable, "public keys of the token's issuer")
+
 	p.platform.Down.Store(false)
 	p.clock.advance(time.Minute)
 	must.Do(t, p.join(pod))
+
 	p.platform.Down.Store(true)
 	asked := p.platform.Requests.Load()
-	must.Do(t, second(p.Provision.Confirm(t.Context(), pod.id())))
+	must.Do(t, errOf2(p.Provision.Confirm(t.Context(), pod.id())))
 	p.pass(2 * time.Hour)
 	p.settled()
 	if !p.node(pod).Trusted() || p.platform.Requests.Load() != asked || len(p.recordsOfKey("refused")) > 0 {
-		t.Errorf("the node is %s; records: %v", p.node(pod).State, p.recordsOfKey("refused"))
+		t.Errorf("during the outage the node is %s, with refusals %v; want it trusted, no refusals and no requests to the issuer",
+			p.node(pod).State, p.recordsOfKey("refused"))
 	}
 }
 
-func TestNodesRaceForOneToken(t *testing.T) {
+func TestConcurrentJoinsWithOneTokenAdmitOneNode(t *testing.T) {
 	t.Parallel()
 	p := startPods(t, nil)
 	token := p.token()
 	racers := []*joiner{p.pod(token), p.pod(token), p.pod(p.platform.Twin(token))}
 	p.rotate()
 	racers = append(racers, p.pod(token), p.pod(token), p.pod(p.platform.Twin(token)))
-	must.Do(t, p.join(p.pod(p.token()))) // the issuer's keys are there
+	must.Do(t, p.join(p.pod(p.token()))) // this makes the leader fetch the issuer's keys
+
 	var racing sync.WaitGroup
 	var admitted atomic.Int32
 	for _, j := range racers {
@@ -219,30 +234,33 @@ func TestNodesRaceForOneToken(t *testing.T) {
 		})
 	}
 	racing.Wait()
+
 	if admitted.Load() != 1 {
-		t.Errorf("%d nodes were admitted", admitted.Load())
+		t.Errorf("%d nodes were admitted, want 1", admitted.Load())
 	}
 }
 
-func TestANodeThatJoinsAnewWaitsForItsNextToken(t *testing.T) {
+func TestRejoiningNodeNeedsFreshToken(t *testing.T) {
 	t.Parallel()
 	p := startPods(t, nil)
 	former := p.pod(p.token())
 	must.Do(t, p.join(former))
-	must.Do(t, second(p.Provision.Confirm(t.Context(), former.id())))
+	must.Do(t, errOf2(p.Provision.Confirm(t.Context(), former.id())))
 	left, err := keyring.LeaveByRule(*p.node(former), 0, p.clock.now())
 	must.Do(t, err)
 	p.write(state.PutNode(&left))
+
 	next := p.pod("")
 	next.body.FormerNode, next.body.FormerSignature = former.id(), ed25519.Sign(former.node, keyring.RejoinMessage(next.id()))
 	wantKind(t, "without a token", p.join(next), fault.Denied, "requires a token")
 	next.body.Token = former.body.Token
 	wantKind(t, "with the same token", p.join(next), fault.Unavailable, "waits for the next one")
+
 	next.body.Token = p.token()
 	must.Do(t, p.join(next))
 }
 
-func TestSuccessorsAndApprovalsKeepTheTokenRule(t *testing.T) {
+func TestRotationAndApprovalKeepTokenRule(t *testing.T) {
 	t.Parallel()
 	p := startPods(t, func(r *iapmeshv1.IssueKeyRequest) {
 		r.NeedsApproval, r.Rotator, r.RotateEvery = true, "founder", durationpb.New(time.Minute)
@@ -253,9 +271,10 @@ func TestSuccessorsAndApprovalsKeepTheTokenRule(t *testing.T) {
 		approved, _, _, err := p.Provision.ApproveKey(t.Context(), "admin/bob", id)
 		must.Do(t, err)
 		if diff := cmp.Diff(rule, approved.Token); diff != "" {
-			t.Error(diff)
+			t.Errorf("token rule of the approved key (-want +got):\n%s", diff)
 		}
 	}
+
 	wantKind(t, "before the approval", p.join(p.pod(p.token())), fault.Denied, "awaits the approval")
 	approve(p.secret.ID())
 	p.rotate()
@@ -268,28 +287,32 @@ func TestSuccessorsAndApprovalsKeepTheTokenRule(t *testing.T) {
 		&iapmeshv1.ProposeSuccessorRequest{KeyId: p.secret.ID(), SuccessorPublicKey: next.PublicKey()})
 	wantKind(t, "a proposal", err, fault.Denied, "awaits an administrator")
 	approve(next.ID())
-	must.Do(t, second(p.Provision.CompleteRotation(t.Context(), p.firstNode.id(),
+	must.Do(t, errOf2(p.Provision.CompleteRotation(t.Context(), p.firstNode.id(),
 		&iapmeshv1.CompleteRotationRequest{KeyId: p.secret.ID(), SuccessorId: next.ID()})))
+
 	p.secret = next
 	wantKind(t, "the third key alone", p.join(p.pod("")), fault.Denied, "requires a token")
 	must.Do(t, p.join(p.pod(p.token())))
 }
 
-func TestARestoreKeepsRulesAndUsedTokens(t *testing.T) {
+func TestRestoreKeepsTokenRulesAndUsedTokens(t *testing.T) {
 	t.Parallel()
 	p := startPods(t, nil)
 	saved := p.saved()
 	used, unused := p.token(), p.token()
 	must.Do(t, p.join(p.pod(used)))
 	p.clock.advance(time.Minute)
+
 	_, _, err := p.Restores.Restore(t.Context(), "admin/ana", p.signed(saved))
 	must.Do(t, err)
 	p.confirm()
+
 	wantKind(t, "the key alone", p.join(p.pod("")), fault.Denied, "requires a token")
 	wantKind(t, "a token that the snapshot does not know", p.join(p.pod(used)), fault.Denied, usedToken)
 	must.Do(t, p.join(p.pod(unused)))
 
-	// A new history does not know who has joined after its snapshot.
+	// A mesh that is rebuilt from a snapshot does not know which tokens were used after it, so it rejects all
+	// older tokens.
 	older := p.token()
 	p.clock.advance(time.Minute)
 	anew := *p.view().Keyring.Restoration
@@ -299,9 +322,9 @@ func TestARestoreKeepsRulesAndUsedTokens(t *testing.T) {
 	must.Do(t, p.join(p.pod(p.token())))
 }
 
-func TestNoOlderNodeMeetsATokenRule(t *testing.T) {
+func TestTokenRuleRequiresUpgradedNodes(t *testing.T) {
 	t.Parallel()
-	w, platform := newWorld(t), platformtest.Start(t)
+	w, platform := newFixture(t), platformtest.Start(t)
 	w.configure(func(c *control.Config) { c.Features = feature.All() })
 	w.start().runs(w.firstNode, feature.All().Of("0.3"))
 	req := &iapmeshv1.IssueKeyRequest{PublicKey: public(newKey(t)), Grants: []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY}}
@@ -312,6 +335,7 @@ func TestNoOlderNodeMeetsATokenRule(t *testing.T) {
 		_, _, err := w.Provision.IssueKey(t.Context(), "admin/ana", changed)
 		return err
 	}
+
 	w.wantOutdated("beside a node of 0.3", issue(func(*iapmeshv1.IssueKeyRequest) {}), "feature join-tokens", "founder")
 	w.runs(w.firstNode, feature.All().Names())
 	wantKind(t, "a request that 0.3 would accept",
@@ -321,19 +345,20 @@ func TestNoOlderNodeMeetsATokenRule(t *testing.T) {
 		r.TokenRule.Claims = append(r.TokenRule.Claims, r.TokenRule.Claims...)
 	}), fault.Invalid, "each claim once")
 	must.Do(t, issue(func(r *iapmeshv1.IssueKeyRequest) { r.TokenRule.Ca, r.TokenRule.Keys = "", platform.Keys() }))
+
 	old := newJoiner(t, w.boot, "old", "eu-west", iapmeshv1.Role_ROLE_CONTROL)
 	old.body.Features = feature.All().Of("0.3")
-	wantKind(t, "a control node of 0.3", second(w.Provision.Join(t.Context(), old.attempt())), fault.Conflict, "join-tokens")
+	wantKind(t, "a control node of 0.3", errOf2(w.Provision.Join(t.Context(), old.attempt())), fault.Conflict, "join-tokens")
 
 	stored := state.PutKey(w.key(keyring.KeyID(req.TokenPublicKey)))
 	sent := &iapmeshv1.ProvisioningKey{}
 	must.Do(t, proto.Unmarshal(state.ForFollowers(stored.Key, stored.Value), sent))
 	if sent.TokenRule.GetIssuer() != platform.URL || sent.TokenRule.Keys != "" {
-		t.Errorf("proxies get %v", sent.TokenRule)
+		t.Errorf("token rule sent to proxies = %v, want the issuer without its keys", sent.TokenRule)
 	}
 }
 
-func TestATokenLeavesScopeLineageAndCascadesAsTheyAre(t *testing.T) {
+func TestTokenKeyKeepsScopeLineageAndCascade(t *testing.T) {
 	t.Parallel()
 	p := startPods(t, func(r *iapmeshv1.IssueKeyRequest) { r.Regions = []string{"eu-west"} })
 	pod := p.pod(p.token())
@@ -341,12 +366,14 @@ func TestATokenLeavesScopeLineageAndCascadesAsTheyAre(t *testing.T) {
 	far.body.Region, greedy.body.Roles = "us-east", []iapmeshv1.Role{iapmeshv1.Role_ROLE_CONTROL}
 	wantKind(t, "another region", p.join(far), fault.Denied, "regions")
 	wantKind(t, "another role", p.join(greedy), fault.Denied, "grants")
+
 	must.Do(t, p.join(pod))
 	resp, err := p.Provision.GetLineage(t.Context(), &iapmeshv1.GetLineageRequest{Key: p.secret.ID()})
 	must.Do(t, err)
 	if nodes := resp.Lineage.Keys[0].Nodes; len(nodes) != 1 || nodes[0].Node.Voucher.GetSubject() != platformtest.Subject {
-		t.Errorf("the lineage: %v", nodes)
+		t.Errorf("nodes in the lineage = %v, want one with the token's subject as voucher", nodes)
 	}
+
 	p.revokeKey(p.secret.ID(), iapmeshv1.Cascade_CASCADE_QUARANTINE)
-	p.eventually("the cascade", func() bool { return p.node(pod).State == keyring.NodeQuarantined })
+	p.eventually("the cascade has quarantined the node", func() bool { return p.node(pod).State == keyring.NodeQuarantined })
 }

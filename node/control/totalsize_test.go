@@ -7,7 +7,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-func TestTheWholeConfigurationMayNotGrowPastItsLimit(t *testing.T) {
+func TestConfigurationCannotGrowPastTotalSizeLimit(t *testing.T) {
 	t.Parallel()
 	spec := make([]byte, 512<<10)
 	routes := func(n int) map[resource.Ref]resource.Document {
@@ -17,12 +17,13 @@ func TestTheWholeConfigurationMayNotGrowPastItsLimit(t *testing.T) {
 		}
 		return docs
 	}
+
 	for _, c := range []struct {
 		before, after int
 		refused       bool
 	}{{0, 124, false}, {124, 125, true}, {130, 129, false}, {130, 131, true}} {
 		if err := checkTotalSize(routes(c.before), routes(c.after)); (err != nil) != c.refused {
-			t.Errorf("from %d to %d routes: %v", c.before, c.after, err)
+			t.Errorf("going from %d to %d routes: got error %v, want an error: %v", c.before, c.after, err, c.refused)
 		}
 	}
 }

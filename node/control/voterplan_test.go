@@ -8,7 +8,9 @@ import (
 	"testing"
 )
 
-// seatsOf reads "aL bV- cn": the region; L leads, V votes, n does not; - down, ? unheard, ~ up, else steady.
+// seatsOf parses control nodes from text such as "aL bV- cn". In each word, the first letter is the region.
+// The second is L for the leader, V for a voter or n for a non-voter. An optional third character gives the
+// condition: - is down, ? is unheard and ~ is up; the default is steady.
 func seatsOf(text string) (seats []seat) {
 	for i, word := range strings.Fields(text) {
 		s := seat{id: fmt.Sprint(i), region: word[:1], leads: word[1] == 'L', votes: word[1] != 'n', condition: steady}
@@ -55,13 +57,13 @@ func TestVoterChanges(t *testing.T) {
 			changes = append(changes, map[bool]string{true: "+", false: "-"}[s.votes]+s.id)
 		}
 		if got := strings.Join(changes, " "); got != tc.changes {
-			t.Errorf("%s: %s: %q, want %q", name, tc.seats, got, tc.changes)
+			t.Errorf("%s: voter changes for %s = %q, want %q", name, tc.seats, got, tc.changes)
 		}
 	}
 }
 
-// It tries every mesh of up to four control nodes in three regions, and random ones of up to ten.
-func TestVoterPlanIsSafeAndEndsOdd(t *testing.T) {
+// The test tries every mesh of up to four control nodes in three regions, and random meshes of up to ten.
+func TestVoterPlanIsSafeAndEndsWithOddCount(t *testing.T) {
 	t.Parallel()
 	var kinds []string
 	for _, region := range "abc" {
@@ -69,6 +71,7 @@ func TestVoterPlanIsSafeAndEndsOdd(t *testing.T) {
 			kinds = append(kinds, string(region)+rest)
 		}
 	}
+
 	var grow func(mesh string, more int)
 	grow = func(mesh string, more int) {
 		checkVoterPlan(t, mesh)
@@ -77,6 +80,7 @@ func TestVoterPlanIsSafeAndEndsOdd(t *testing.T) {
 		}
 	}
 	grow("aL", 3)
+
 	random := rand.New(rand.NewPCG(1, 2))
 	for range 5000 {
 		mesh := []string{"aL"}
@@ -91,9 +95,10 @@ func TestVoterPlanIsSafeAndEndsOdd(t *testing.T) {
 func checkVoterPlan(t *testing.T, mesh string) {
 	t.Helper()
 	seats := seatsOf(mesh)
-	if !hasMajority(seats) { // nothing is committed
+	if !hasMajority(seats) { // without a quorum, no change can be committed
 		return
 	}
+
 	isDownVoter := func(s seat) bool { return s.votes && s.condition == down }
 	for step := 0; ; step++ {
 		s := nextVoterChange(seats)
@@ -103,19 +108,21 @@ func checkVoterPlan(t *testing.T, mesh string) {
 		s.votes = !s.votes
 		switch {
 		case step == len(seats):
-			t.Fatalf("%s: the changes do not end", mesh)
+			t.Fatalf("mesh %s: the voter changes do not converge", mesh)
 		case s.leads, !hasMajority(seats), s.votes && s.condition != steady:
-			t.Fatalf("%s: the change of %s is not safe", mesh, s.id)
+			t.Fatalf("mesh %s: changing node %s demotes the leader, loses the quorum or promotes an unsteady node", mesh, s.id)
 		case !s.votes && s.isUp() && slices.ContainsFunc(seats, isDownVoter):
-			t.Fatalf("%s: %s loses its vote, and one that is down keeps it", mesh, s.id)
+			t.Fatalf("mesh %s: live node %s is demoted while a node that is down keeps its vote", mesh, s.id)
 		}
 	}
+
 	if slices.ContainsFunc(seats, func(s seat) bool { return s.condition == unheard || !s.votes && s.condition == up }) {
-		return // within seconds, it is one of the other meshes
+		return // these conditions are transient, and lead to one of the other meshes within seconds
 	}
 	voters, spare := countSeats(seats, votes), countSeats(seats, func(s seat) bool { return !s.votes && s.isUp() })
 	if voters%2 == 0 || voters > MaxVoters || spare > 1 && voters < MaxVoters ||
 		spare > 0 && slices.ContainsFunc(seats, isDownVoter) {
-		t.Fatalf("%s ends as %+v", mesh, seats)
+		t.Fatalf("mesh %s ends as %+v, want an odd number of voters up to MaxVoters, and no spare node left that should vote",
+			mesh, seats)
 	}
 }

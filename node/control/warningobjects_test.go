@@ -12,19 +12,20 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// warningsWithCode returns the warnings in the summary that have a code.
-func (w *world) warningsWithCode(code string) []*iapmeshv1.Warning {
+// warningsWithCode returns the warnings in the status summary that have the given code.
+func (w *fixture) warningsWithCode(code string) []*iapmeshv1.Warning {
 	status := must.Get(w.StatusFor(w.t.Context(), &iapmeshv1.GetStatusRequest{Summary: true}))
 	return slices.DeleteFunc(status.Warnings, func(a *iapmeshv1.Warning) bool { return a.Code != code })
 }
 
-// wantObjects checks the objects of one kind in the only warning that has a code.
-func (w *world) wantObjects(code string, kind diag.Kind, want ...string) {
+// wantObjects checks that exactly one warning has the given code, and that its objects of the given kind
+// are want.
+func (w *fixture) wantObjects(code string, kind diag.Kind, want ...string) {
 	w.t.Helper()
 	got := w.warningsWithCode(code)
 	if len(got) != 1 || got[0].Incomplete ||
 		!slices.Equal(slices.Sorted(slices.Values(kind.Names(got[0].Objects))), slices.Sorted(slices.Values(want))) {
-		w.t.Errorf("%s: got %v, want each %s of %v", code, got, kind, want)
+		w.t.Errorf("warnings with code %s = %v, want one whose %s objects are %v", code, got, kind, want)
 	}
 }
 
@@ -48,7 +49,7 @@ func TestEveryWarningInTheStatusHasACode(t *testing.T) {
 		return out
 	}
 	if got := w.warningsWithCode(""); len(got) > 0 || len(w.warningsWithCode("webhook")) != 1 {
-		t.Errorf("the hook was not called, or warnings have no code: %v", got)
+		t.Errorf("warnings without a code = %v, want none, and one webhook warning from the hook", got)
 	}
 }
 
@@ -81,7 +82,7 @@ func TestWarningsListExactlyTheAffectedRoutes(t *testing.T) {
 
 	report(near, missing("key", "app-0"), missing("other", "app-0", "echo"))
 	if got := w.warningsWithCode(diag.WarnRouteSecret); len(got) != 2 {
-		t.Errorf("two missing secrets with the same first route: %v", got)
+		t.Errorf("warnings for two missing secrets with the same first route = %v, want two", got)
 	}
 
 	forged := missing("key", "echo")

@@ -11,7 +11,7 @@ import (
 func TestRolloutOfLargeMeshIsSentLessOften(t *testing.T) {
 	t.Parallel()
 	f := newBusyFleet(t, 500)
-	f.runFor(time.Second, allReport) // without a revision, so all nodes are behind
+	f.runFor(time.Second, everyProxyReports) // the reports have no revision, so all nodes are behind
 
 	began, sent, enough := time.Now(), 0, errors.New("enough")
 	err := f.WatchRollout(t.Context(), f.view().Revision, true, func(*iapmeshv1.Rollout) error {
@@ -21,6 +21,7 @@ func TestRolloutOfLargeMeshIsSentLessOften(t *testing.T) {
 		return nil
 	})
 	if took := time.Since(began); !errors.Is(err, enough) || took < 500*time.Millisecond {
-		t.Errorf("sent %d messages within %v: %v", sent, took, err)
+		t.Errorf("WatchRollout sent %d messages in %v and returned %v, want at least 500ms for two messages",
+			sent, took, err)
 	}
 }

@@ -36,15 +36,15 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// patience is for how long a test waits for what is to come: on a machine that others use, too, seconds are
-// nothing.
+// patience is how long a test waits for an expected event. It is generous because a shared machine can
+// stall for seconds.
 const patience = 2 * time.Minute
 
-// clock is moved by hand.
+// clock is a fake clock that the test advances manually.
 type clock struct {
 	mu sync.Mutex
 	t  time.Time // guarded by mu
-	// Once it has jumped, its times have a monotonic part, which counts from base. Guarded by mu.
+	// After the first jump, the clock's times have a monotonic reading, which counts from base. Guarded by mu.
 	base   time.Time
 	jumped time.Duration
 }
@@ -74,11 +74,11 @@ func (c *clock) advance(d time.Duration) {
 	c.t = c.t.Add(d)
 }
 
-// auditLog collects what is recorded.
+// auditLog is an in-memory audit log.
 type auditLog struct {
 	mu      sync.Mutex
 	records []*audit.Record // guarded by mu
-	counted atomic.Int64    // refusals without a record
+	counted atomic.Int64    // refusals that were counted instead of recorded
 }
 
 func (tr *auditLog) CountRefusal(netip.Addr, *audit.Record) { tr.counted.Add(1) }
@@ -90,7 +90,7 @@ func (tr *auditLog) Record(ctx context.Context, r *audit.Record) error {
 	return ctx.Err()
 }
 
-// with returns the records of a kind whose detail has that value under that name.
+// with returns the records of a kind whose detail name has the given value.
 func (tr *auditLog) with(kind audit.Kind, name, value string) []*audit.Record {
 	tr.mu.Lock()
 	defer tr.mu.Unlock()
@@ -103,22 +103,25 @@ func (tr *auditLog) with(kind audit.Kind, name, value string) []*audit.Record {
 	return out
 }
 
-// alone is the transport of an engine without others.
-type alone struct{ net.Listener }
+// noPeersTransport is the Raft transport of a single-node store. Dialing always fails.
+type noPeersTransport struct{ net.Listener }
 
-func (alone) Dial(string, string, time.Duration) (net.Conn, error) { return nil, errors.New("alone") }
-
-// watched is the store, with what a test wants to see of commits or to spoil.
-type watched struct {
-	*raftstore.Store
-	mu sync.Mutex
-	// Guarded by mu; err is returned, after the commit or instead of it.
-	spoil func(store.Txn) (after bool, err error)
+func (noPeersTransport) Dial(string, string, time.Duration) (net.Conn, error) {
+	return nil, errors.New("alone")
 }
 
-func (w *watched) Commit(ctx context.Context, t store.Txn) (store.Revision, error) {
+// hookedStore wraps the Raft store with a hook that lets a test observe commits or make them fail.
+type hookedStore struct {
+	*raftstore.Store
+	mu sync.Mutex
+	// commitHook runs before each commit. If it returns an error, Commit returns that error: after committing
+	// if after is true, and otherwise without committing. Guarded by mu.
+	commitHook func(store.Txn) (after bool, err error)
+}
+
+func (w *hookedStore) Commit(ctx context.Context, t store.Txn) (store.Revision, error) {
 	w.mu.Lock()
-	spoil := w.spoil
+	spoil := w.commitHook
 	w.mu.Unlock()
 	if spoil == nil {
 		return w.Store.Commit(ctx, t)
@@ -134,35 +137,35 @@ func (w *watched) Commit(ctx context.Context, t store.Txn) (store.Revision, erro
 	return at, commitErr
 }
 
-func (w *watched) setSpoil(f func(store.Txn) (bool, error)) {
+func (w *hookedStore) setCommitHook(f func(store.Txn) (bool, error)) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.spoil = f
+	w.commitHook = f
 }
 
-// world is a mesh whose first node leads in this process, by a real engine.
-type world struct {
+// fixture is a mesh whose first node runs as the leader in this process, on a real Raft store.
+type fixture struct {
 	*control.Controller
 	config    control.Config
 	t         testing.TB
-	engine    *watched
+	engine    *hookedStore
 	source    *state.Source
 	clock     *clock
 	auditLog  *auditLog
 	firstNode *joiner
-	admin     ed25519.PrivateKey         // ana's
-	boot      keyring.ProvisioningSecret // control and proxy, 16 uses
+	admin     ed25519.PrivateKey         // the key of the owner ana
+	boot      keyring.ProvisioningSecret // the bootstrap key; grants control and proxy, 16 uses
 	pin       [32]byte
 }
 
-func newWorld(t testing.TB) *world {
+func newFixture(t testing.TB) *fixture {
 	t.Helper()
-	return newWorldCreatedWith(t, version.Current().Version)
+	return newFixtureCreatedWith(t, version.Current().Version)
 }
 
-func newWorldCreatedWith(t testing.TB, createdWith string) *world {
+func newFixtureCreatedWith(t testing.TB, createdWith string) *fixture {
 	t.Helper()
-	w := &world{t: t, clock: &clock{t: time.Now().UTC().Truncate(time.Second)}, auditLog: &auditLog{}}
+	w := &fixture{t: t, clock: &clock{t: time.Now().UTC().Truncate(time.Second)}, auditLog: &auditLog{}}
 	authority, caKey, err := keyring.NewAuthority(nil, w.clock.now(), "mesh.test")
 	must.Do(t, err)
 	w.pin = keyring.Pin(authority.Certificate)
@@ -170,6 +173,7 @@ func newWorldCreatedWith(t testing.TB, createdWith string) *world {
 	must.Do(t, err)
 	key, err := keyring.IssueKey(keyring.BootstrapRequest(w.boot.PublicKey(), "init", w.clock.now()))
 	must.Do(t, err)
+
 	w.firstNode = newJoiner(t, w.boot, "founder", "eu-west", iapmeshv1.Role_ROLE_CONTROL,
 		iapmeshv1.Role_ROLE_PROXY)
 	firstNode := &keyring.Node{
@@ -182,24 +186,26 @@ func newWorldCreatedWith(t testing.TB, createdWith string) *world {
 		EnrolledAt: w.clock.now(), StateSince: w.clock.now(),
 		CertExpiresAt: w.clock.now().Add(keyring.NodeCertLife),
 	}
+
 	w.admin = newKey(t)
 	admin, err := keyring.NewAdmin("ana", keyring.Owner, public(w.admin), w.clock.now())
 	must.Do(t, err)
 
 	engine := newEngine(w, firstNode.ID)
-	w.engine = &watched{Store: engine}
+	w.engine = &hookedStore{Store: engine}
 	found := control.Bootstrap{
 		Mesh:      keyring.Mesh{ID: "m-1", TrustDomain: "mesh.test", CreatedAt: w.clock.now(), CreatedWith: createdWith},
 		Authority: &authority, AuthorityKey: caKey,
 		Node: firstNode, SealingKey: w.firstNode.sealing, Admin: &admin, Keys: []keyring.Key{key},
 	}
+
 	lead, stop := context.WithTimeout(t.Context(), patience)
 	err = errors.New("the engine does not lead")
 	_ = engine.RunAsLeader(lead, func(ctx context.Context, _ store.Term) error {
 		defer stop()
 		err = control.Found(ctx, engine, found)
 		if again := control.Found(ctx, engine, found); !fault.Is(again, fault.Conflict) {
-			t.Errorf("found twice: %v", again)
+			t.Errorf("second call of Found: got error %v, want Conflict", again)
 		}
 		return err
 	})
@@ -221,31 +227,32 @@ func newWorldCreatedWith(t testing.TB, createdWith string) *world {
 	return w
 }
 
-// newEngine runs an empty engine of one member.
-func newEngine(w *world, nodeID string) *raftstore.Store {
+// newEngine runs an empty single-node Raft store.
+func newEngine(w *fixture, nodeID string) *raftstore.Store {
 	w.t.Helper()
 	dir := w.t.TempDir()
 	sealer, err := seal.Create(w.t.Context(), dir, []string{seal.KeyFileURL(filepath.Join(dir, "seal.key"))})
 	must.Do(w.t, err)
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	must.Do(w.t, err)
+
 	engine, err := raftstore.Open(raftstore.Config{
-		Dir: filepath.Join(dir, "raft"), NodeID: nodeID, Transport: alone{listener}, Seal: sealer, Bootstrap: true,
+		Dir: filepath.Join(dir, "raft"), NodeID: nodeID, Transport: noPeersTransport{listener}, Seal: sealer, Bootstrap: true,
 		Heartbeat: 100 * time.Millisecond,
-		Lease:     80 * time.Millisecond, DiskStall: time.Hour, // no test is of the disk
+		Lease:     80 * time.Millisecond, DiskStall: time.Hour, // these tests do not cover disk stalls
 	})
 	must.Do(w.t, err)
 	w.run(engine.Run)
 	return engine
 }
 
-// configure makes the controller anew, before it starts.
-func (w *world) configure(change func(*control.Config)) {
+// configure changes the configuration and creates a new controller, which is not started yet.
+func (w *fixture) configure(change func(*control.Config)) {
 	change(&w.config)
 	w.Controller = control.New(w.config)
 }
 
-// tokenOf reads the tokens of these tests: "token SESSION USER".
+// tokenOf parses the fake session tokens of these tests, which have the form "token SESSION USER".
 func tokenOf(_ *state.View, token string) (id, subject string, err error) {
 	if parts := strings.Fields(token); len(parts) == 3 && parts[0] == "token" {
 		return parts[1], parts[2], nil
@@ -253,16 +260,16 @@ func tokenOf(_ *state.View, token string) (id, subject string, err error) {
 	return "", "", fault.New(fault.Unauthenticated, "not a token")
 }
 
-// start lets the controller lead.
-func (w *world) start() *world {
+// start runs the controller and waits until it is the leader.
+func (w *fixture) start() *fixture {
 	w.t.Helper()
 	w.run(w.Controller.Run)
 	w.awaitLeadership(w.Controller)
 	return w
 }
 
-// lead lets a controller lead until stop.
-func (w *world) lead(c *control.Controller) (stop func()) {
+// lead runs a controller as the leader until stop is called.
+func (w *fixture) lead(c *control.Controller) (stop func()) {
 	w.t.Helper()
 	ctx, cancel := context.WithCancel(w.t.Context())
 	done := make(chan error, 1)
@@ -271,50 +278,50 @@ func (w *world) lead(c *control.Controller) (stop func()) {
 	return func() { cancel(); <-done }
 }
 
-func (w *world) awaitLeadership(c *control.Controller) {
+func (w *fixture) awaitLeadership(c *control.Controller) {
 	w.t.Helper()
-	w.eventually("the lead", func() bool { term, _ := c.Leading(); return term != 0 && w.source.Load() != nil })
+	w.eventually("the controller is the leader", func() bool { term, _ := c.Leading(); return term != 0 && w.source.Load() != nil })
 }
 
-func start(t testing.TB) *world { t.Helper(); return newWorld(t).start() }
+func start(t testing.TB) *fixture { t.Helper(); return newFixture(t).start() }
 
-func (w *world) run(f func(context.Context) error) {
+func (w *fixture) run(f func(context.Context) error) {
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan error, 1)
 	go func() { done <- f(ctx) }()
 	w.t.Cleanup(func() {
 		cancel()
 		if err := <-done; err != nil && !errors.Is(err, context.Canceled) {
-			w.t.Errorf("run: %v", err)
+			w.t.Errorf("a background task failed: %v", err)
 		}
 	})
 }
 
-// eventually waits for what stays once it has come about, since a look at it may come at any time; and
-// whoever needs what was seen then takes it from that look, since the leader goes on.
-func (w *world) eventually(what string, ok func() bool) {
+// eventually polls until ok returns true. The condition must stay true once it holds, or a poll could miss
+// it. The leader keeps running, so capture any value that is needed later inside ok.
+func (w *fixture) eventually(what string, ok func() bool) {
 	w.t.Helper()
 	waittest.Eventually(w.t, what, ok)
 }
 
-func (w *world) view() *state.View { return w.source.Load() }
+func (w *fixture) view() *state.View { return w.source.Load() }
 
-func (w *world) key(id string) *keyring.Key { return w.view().Keyring.Keys[id] }
+func (w *fixture) key(id string) *keyring.Key { return w.view().Keyring.Keys[id] }
 
-func (w *world) node(j *joiner) *keyring.Node { return w.view().Keyring.Nodes[j.id()] }
+func (w *fixture) node(j *joiner) *keyring.Node { return w.view().Keyring.Nodes[j.id()] }
 
-// written is the revision at which a record was last written; the leader's own tasks write others all the
-// while.
-func (w *world) written(path string) store.Revision {
+// written returns the revision at which one record was last written. The view's revision cannot show this,
+// because the leader's tasks keep writing other records.
+func (w *fixture) written(path string) store.Revision {
 	w.t.Helper()
 	e, err := w.engine.Get(w.t.Context(), path)
 	must.Do(w.t, err)
 	return e.Revision
 }
 
-// pass lets time go by, in which all report but some: never so long at once that the leader could take
-// another for silent in between.
-func (w *world) pass(d time.Duration, without ...*joiner) {
+// pass advances the clock by d while all nodes, except those in without, keep reporting. It uses steps that
+// are short enough that the leader does not expire a reporting node in between.
+func (w *fixture) pass(d time.Duration, without ...*joiner) {
 	for d > 0 {
 		step := min(d, keyring.ExpireAfter/2)
 		w.clock.advance(step)
@@ -323,23 +330,24 @@ func (w *world) pass(d time.Duration, without ...*joiner) {
 	}
 }
 
-// settled lets the leader come round: what it would do by now, it has done. It prunes a revocation in the
-// middle of a round: all that comes after lies between two of these, and all that comes before, too.
-func (w *world) settled() {
+// settled waits until the leader has run all tasks that are due. It writes an expired revocation and waits
+// for the leader to prune it. Pruning happens in the middle of a round, so this is done twice to cover
+// every task.
+func (w *fixture) settled() {
 	w.t.Helper()
 	const value = "is-over"
 	for range 2 {
 		w.write(state.PutRevocation(&keyring.Revocation{Kind: keyring.RevokeSession, Value: value,
 			At: w.Clock.Confirmed(), ExpiresAt: w.Clock.Confirmed()}))
-		w.eventually("a round of the leader",
+		w.eventually("the leader has pruned the marker revocation",
 			func() bool { return w.view().Keyring.Revocations[keyring.RevokeSession][value] == nil })
 	}
 }
 
-// allNodesReport lets every trusted node, but those left out, say that it serves the newest view.
-func (w *world) allNodesReport(without ...*joiner) { w.allNodesReportOf(w.view(), without...) }
+// allNodesReport makes every trusted node, except those in without, report that it serves the newest view.
+func (w *fixture) allNodesReport(without ...*joiner) { w.allNodesReportOf(w.view(), without...) }
 
-func (w *world) allNodesReportOf(v *state.View, without ...*joiner) {
+func (w *fixture) allNodesReportOf(v *state.View, without ...*joiner) {
 	for id, n := range v.Keyring.Nodes {
 		silent := !n.Trusted()
 		for _, j := range without {
@@ -351,8 +359,8 @@ func (w *world) allNodesReportOf(v *state.View, without ...*joiner) {
 	}
 }
 
-// issue makes a provisioning key by the API.
-func (w *world) issue(adjust func(*iapmeshv1.IssueKeyRequest)) keyring.ProvisioningSecret {
+// issue creates a provisioning key through the API.
+func (w *fixture) issue(adjust func(*iapmeshv1.IssueKeyRequest)) keyring.ProvisioningSecret {
 	w.t.Helper()
 	secret, err := keyring.GenerateKey(w.pin, nil)
 	must.Do(w.t, err)
@@ -366,7 +374,7 @@ func (w *world) issue(adjust func(*iapmeshv1.IssueKeyRequest)) keyring.Provision
 	return secret
 }
 
-// joiner is a node that joins: its keys are made once.
+// joiner is a joining node. Its keys stay the same across join attempts.
 type joiner struct {
 	t             testing.TB
 	secret        keyring.ProvisioningSecret
@@ -385,6 +393,7 @@ func newJoiner(
 	var err error
 	j.sealing, err = seal.GenerateSealingKey()
 	must.Do(t, err)
+
 	id := make([]byte, 16)
 	rand.Read(id)
 	if len(roles) == 0 {
@@ -410,6 +419,7 @@ func (j *joiner) attempt() provision.JoinAttempt {
 	body, err := proto.Marshal(j.body)
 	must.Do(j.t, err)
 	a.Request = &iapmeshv1.JoinRequest{Body: body}
+
 	for signer, s := range map[keyring.JoinSigner]struct {
 		key  ed25519.PrivateKey
 		into *[]byte
@@ -424,8 +434,8 @@ func (j *joiner) attempt() provision.JoinAttempt {
 	return a
 }
 
-// joined is a node that has joined and confirmed.
-func (w *world) joined(
+// joined joins a new node and confirms the join.
+func (w *fixture) joined(
 	secret keyring.ProvisioningSecret, name, region string, roles ...iapmeshv1.Role,
 ) *joiner {
 	w.t.Helper()
@@ -438,8 +448,8 @@ func (w *world) joined(
 	return j
 }
 
-// opens reports whether a node can open the recipient group as it is now.
-func (w *world) opens(j *joiner, group string) bool {
+// opens reports whether a node can decrypt the current key of a recipient group.
+func (w *fixture) opens(j *joiner, group string) bool {
 	a := w.view().Keyring.Groups[group]
 	if a == nil {
 		return false
@@ -457,11 +467,11 @@ func newKey(t testing.TB) ed25519.PrivateKey {
 
 func public(k ed25519.PrivateKey) ed25519.PublicKey { return k.Public().(ed25519.PublicKey) }
 
-// wantKind checks that an error is of a kind and says what it should.
+// wantKind checks that err has the given kind and that its message contains says.
 func wantKind(t testing.TB, what string, err error, kind fault.Kind, says string) {
 	t.Helper()
 	if !fault.Is(err, kind) || !strings.Contains(fmt.Sprint(err), says) {
-		t.Errorf("%s: %v, want %v, with %q", what, err, kind, says)
+		t.Errorf("%s: got error %v, want kind %v and a message that contains %q", what, err, kind, says)
 	}
 }
 

@@ -27,12 +27,12 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// enableMemberKeys waits until no group's record has a wrap.
-func (w *world) enableMemberKeys() {
+// enableMemberKeys enables the member-keys feature, and waits until no group record contains wrapped keys.
+func (w *fixture) enableMemberKeys() {
 	w.t.Helper()
-	must.Do(w.t, second(w.Provision.EnableFeature(txn.WithCaller(w.t.Context(), "admin/ana"),
+	must.Do(w.t, errOf2(w.Provision.EnableFeature(txn.WithCaller(w.t.Context(), "admin/ana"),
 		&iapmeshv1.EnableFeatureRequest{Name: feature.MemberKeys})))
-	w.eventually("the new layout", func() bool {
+	w.eventually("all groups use the member-keys layout", func() bool {
 		for _, a := range w.view().Keyring.Groups {
 			if len(state.RecipientGroupProto(a).Wraps) > 0 {
 				return false
@@ -42,8 +42,9 @@ func (w *world) enableMemberKeys() {
 	})
 }
 
-// addCopiesOf writes the records of more proxies with the sealing key of one, and waits until they are members.
-func (w *world) addCopiesOf(j *joiner, count, regions int) (ids []string) {
+// addCopiesOf writes the records of count more proxies that share j's sealing key, and waits until they are
+// members of their recipient groups.
+func (w *fixture) addCopiesOf(j *joiner, count, regions int) (ids []string) {
 	w.t.Helper()
 	var puts []store.Entry
 	for i := range count {
@@ -52,10 +53,11 @@ func (w *world) addCopiesOf(j *joiner, count, regions int) (ids []string) {
 		n.ID, n.Name, n.Region = keyring.NodeID(n.PublicKey), fmt.Sprint("px-", i), fmt.Sprint("region-", i%regions)
 		puts, ids = append(puts, state.PutNode(&n)), append(ids, n.ID)
 	}
+
 	for batch := range slices.Chunk(puts, store.MaxOps) {
 		w.commit(store.Txn{Puts: batch})
 	}
-	w.eventually("their membership", func() bool {
+	w.eventually("all new proxies are members of their three groups", func() bool {
 		k := w.view().Keyring
 		return !slices.ContainsFunc(ids, func(id string) bool { return len(k.GroupsOf(id)) != 3 })
 	})
@@ -69,15 +71,15 @@ func wrapsOfVersion(t store.Txn, group string, version uint32) bool {
 	})
 }
 
-func (w *world) awaitNoUnusedWraps() {
+func (w *fixture) awaitNoUnusedWraps() {
 	w.t.Helper()
-	w.eventually("the deletion of unused wraps", func() bool {
+	w.eventually("all unused wrapped keys are deleted", func() bool {
 		w.clock.advance(time.Second)
 		return len(w.view().UnusedWraps()) == 0
 	})
 }
 
-func TestAMeshMovesToMemberKeys(t *testing.T) {
+func TestSecretsStayReadableAfterEnablingMemberKeys(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	w.runs(w.firstNode, feature.All().Names())
@@ -86,13 +88,15 @@ func TestAMeshMovesToMemberKeys(t *testing.T) {
 	values := map[string][]byte{keyring.UserSecret("idp"): []byte("s3cret"),
 		keyring.SecretHandoff: w.secret(early, keyring.SecretHandoff)}
 	before := w.saved()
+
 	w.enableMemberKeys()
 	record := w.written(state.RecipientGroupPath(keyring.GroupProxies))
 	late := w.joinedUpgraded("late")
 	if w.written(state.RecipientGroupPath(keyring.GroupProxies)) != record {
-		t.Error("a join writes the record that all members get")
+		t.Error("a join rewrote the group record that is sent to all members, want it unchanged")
 	}
-	wantWhole := func(when string, entries []store.Entry) {
+
+	wantSecretsReadable := func(when string, entries []store.Entry) {
 		t.Helper()
 		v, err := state.Build(entries, w.view().Revision)
 		must.Do(t, err)
@@ -101,16 +105,17 @@ func TestAMeshMovesToMemberKeys(t *testing.T) {
 			must.Do(t, secrets.Check(v.Keyring, member))
 			for name, want := range values {
 				if got, err := member.Open(v.Keyring, keyring.GroupProxies, name); string(got) != string(want) {
-					t.Errorf("%s: %s does not read %s: %v", when, j.body.Name, name, err)
+					t.Errorf("%s: node %s does not decrypt secret %s to its value (error %v)", when, j.body.Name, name, err)
 				}
 			}
 		}
 	}
-	wantWhole("now", w.everything())
-	wantWhole("in a snapshot", w.saved().Entries)
+
+	wantSecretsReadable("now", w.everything())
+	wantSecretsReadable("in a snapshot", w.saved().Entries)
 	plan, err := w.survivor().Plan()
 	must.Do(t, err)
-	wantWhole("after a recovery", plan.Entries)
+	wantSecretsReadable("after a recovery", plan.Entries)
 
 	target := newEngine(w, "n-new")
 	lead, stop := context.WithTimeout(t.Context(), patience)
@@ -123,38 +128,39 @@ func TestAMeshMovesToMemberKeys(t *testing.T) {
 		return nil
 	})
 	must.Do(t, err)
-	wantWhole("in another engine", moved)
+	wantSecretsReadable("in another engine", moved)
 
-	// A snapshot of the old layout brings a secret back, and leaves the layout.
+	// Restoring a snapshot with the old layout brings a secret back, but keeps the new layout.
 	w.commit(store.Txn{Deletes: []string{state.SecretPath(keyring.GroupProxies, keyring.UserSecret("idp"))}})
-	must.Do(t, second2(w.Restores.Restore(t.Context(), "admin/ana", w.signed(before))))
+	must.Do(t, errorOf3(w.Restores.Restore(t.Context(), "admin/ana", w.signed(before))))
 	if got := w.secret(w.firstNode, keyring.UserSecret("idp")); string(got) != "s3cret" {
-		t.Errorf("after a restore, the secret is %q", got)
+		t.Errorf("secret after the restore = %q, want \"s3cret\"", got)
 	}
 	if !slices.Contains(w.view().FeaturesInUse(), feature.MemberKeys) {
-		t.Error("the restore has ended the feature")
+		t.Error("member-keys is no longer in use after the restore, want it kept")
 	}
 }
 
-func TestALargeRotationSurvivesARevocationAndANewLeader(t *testing.T) {
+func TestLargeGroupRotationSurvivesRevocationAndFailover(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
 	const group = keyring.GroupProxies
-	w := newWorld(t)
+	w := newFixture(t)
 	stop := w.lead(w.Controller)
 	w.runs(w.firstNode, feature.All().Names())
 	w.enableMemberKeys()
 	first, next, stays := w.joinedUpgraded("web-1"), w.joinedUpgraded("web-2"), w.joinedUpgraded("web-3")
 	successor := w.joinedUpgraded("ctl-2", iapmeshv1.Role_ROLE_CONTROL)
 	ids := w.addCopiesOf(stays, 520, 1)
-	w.eventually("ctl-2 in the group", func() bool { return w.opens(successor, group) })
+	w.eventually("ctl-2 is a member of the proxies' group", func() bool { return w.opens(successor, group) })
 	stolen, version := w.groupKey(first, group), w.view().Keyring.Groups[group].Version
 
-	// The first leader writes the wraps ahead, and never switches.
+	// The first leader writes the wrapped keys for the next version, but fails before it switches the group to
+	// that version.
 	held, release := make(chan struct{}), make(chan struct{})
 	var once sync.Once
-	w.engine.setSpoil(func(t store.Txn) (bool, error) {
+	w.engine.setCommitHook(func(t store.Txn) (bool, error) {
 		if !slices.ContainsFunc(t.Puts, func(e store.Entry) bool { return e.Key == state.RecipientGroupPath(group) }) {
 			return false, nil
 		}
@@ -166,17 +172,18 @@ func TestALargeRotationSurvivesARevocationAndANewLeader(t *testing.T) {
 	<-held
 	if !w.opens(stays, group) || !slices.ContainsFunc(w.view().UnusedWraps(),
 		func(p state.WrapPath) bool { return p.Group == group && p.Version == version+1 }) {
-		t.Error("the test is not in the middle of the rotation, or a member has no key there")
+		t.Error("want the rotation in progress, with wraps for the next version written and the remaining member still able to decrypt")
 	}
 	close(release)
 	stop()
 
-	// The next one begins again. Then a node is revoked for which it has wrapped the key.
+	// The next leader restarts the rotation. A second node is revoked after the new key has been wrapped for
+	// it.
 	revoked, err := keyring.RevokeNode(*w.node(next), "stolen", w.clock.now())
 	must.Do(t, err)
 	var exposed seal.GroupKey
 	var revoke sync.Once
-	w.engine.setSpoil(func(t store.Txn) (bool, error) {
+	w.engine.setCommitHook(func(t store.Txn) (bool, error) {
 		if !wrapsOfVersion(t, group, version+1) {
 			return false, nil
 		}
@@ -191,44 +198,49 @@ func TestALargeRotationSurvivesARevocationAndANewLeader(t *testing.T) {
 		})
 		return false, nil
 	})
+
 	w.configure(func(c *control.Config) { c.Secrets = seal.Member{Node: successor.id(), Key: successor.sealing} })
 	defer w.lead(w.Controller)()
 	must.Do(t, w.setSecret("new", []byte("x")))
-	revoke.Do(func() {}) // orders the read of exposed
+	revoke.Do(func() {}) // synchronizes the read of exposed with its write
 	if exposed.Version() != version+1 || w.view().Keyring.Groups[group].Version != version+1 {
-		t.Fatalf("the second node has %v, and the group version %d", exposed, w.view().Keyring.Groups[group].Version)
+		t.Fatalf("the second revoked node holds key %v and the group has version %d, want both at the next version",
+			exposed, w.view().Keyring.Groups[group].Version)
 	}
+
 	if w.openedBy(stolen)+w.openedBy(exposed) > 0 || w.opens(first, group) || w.opens(next, group) {
-		t.Error("a revoked node opens secrets")
+		t.Error("a revoked node can still decrypt secrets or the group key")
 	}
 	w.wantReadable("at the end", stays, map[string][]byte{keyring.UserSecret("new"): []byte("x")})
 	for _, id := range []string{slices.Min(ids), slices.Max(ids)} {
 		must.Do(t, secrets.Check(w.view().Keyring, seal.Member{Node: id, Key: stays.sealing}))
 	}
 	if got := len(w.view().Keyring.Groups[group].Wraps); got != len(ids)+3 {
-		t.Errorf("%d wraps, want %d", got, len(ids)+3)
+		t.Errorf("the group has %d wrapped keys, want %d", got, len(ids)+3)
 	}
 	w.awaitNoUnusedWraps()
 }
 
-func TestTheJoinThatNoLongerFitsNamesTheFeature(t *testing.T) {
+func TestOversizedJoinSuggestsMemberKeysFeature(t *testing.T) {
 	t.Parallel()
 	w := start(t)
-	for _, name := range []string{keyring.GroupGossip, keyring.GroupProxies} { // as large as 4,950 members make it
+	for _, name := range []string{keyring.GroupGossip, keyring.GroupProxies} { // make the records as large as with 4,950 members
 		a := *w.view().Keyring.Groups[name]
 		a.Wraps = append(slices.Clone(a.Wraps), keyring.Wrap{Node: w.firstNode.id(), Ciphertext: make([]byte, 512<<10)})
 		w.commit(store.Txn{Puts: []store.Entry{state.PutRecipientGroup(&a)}})
 	}
+
 	j := newJoiner(t, w.boot, "one-more", "eu-west")
 	j.body.Features = feature.All().Names()
-	wantKind(t, "join", second(w.Provision.Join(t.Context(), j.attempt())), fault.Exhausted,
+	wantKind(t, "join", errOf2(w.Provision.Join(t.Context(), j.attempt())), fault.Exhausted,
 		"iapmesh enable feature member-keys")
+
 	w.runs(w.firstNode, feature.All().Names())
 	w.enableMemberKeys()
-	must.Do(t, second(w.Provision.Join(t.Context(), j.attempt())))
+	must.Do(t, errOf2(w.Provision.Join(t.Context(), j.attempt())))
 }
 
-func TestAJoinSendsLittleToOtherProxies(t *testing.T) {
+func TestJoinReplicatesFewBytesToOtherProxies(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	w.runs(w.firstNode, feature.All().Names())
@@ -238,8 +250,9 @@ func TestAJoinSendsLittleToOtherProxies(t *testing.T) {
 	used.RecentUses = slices.Repeat([]keyring.Use{{Node: other.id(), Name: "ip-10-0-12-34", At: w.clock.now()}},
 		keyring.MaxRecentUses)
 	w.commit(store.Txn{Puts: []store.Entry{state.PutKey(&used)}})
+
 	var sent atomic.Int64
-	w.engine.setSpoil(func(t store.Txn) (bool, error) {
+	w.engine.setCommitHook(func(t store.Txn) (bool, error) {
 		for _, e := range t.Puts {
 			path, isWrap := state.ParseWrapPath(e.Key)
 			if !strings.HasPrefix(e.Key, state.PrefixAuditPending) && (!isWrap || path.Covers(other.id())) {
@@ -248,21 +261,23 @@ func TestAJoinSendsLittleToOtherProxies(t *testing.T) {
 		}
 		return false, nil
 	})
+
 	j := newJoiner(t, key, "ip-10-0-12-35", "eu-west")
 	j.body.Features = feature.All().Names()
-	must.Do(t, second(w.Provision.Join(t.Context(), j.attempt())))
-	must.Do(t, second(w.Provision.Confirm(t.Context(), j.id())))
-	if t.Logf("%d bytes", sent.Load()); sent.Load() > 3650 { // of 4 KB; revisions and frames add about 300
-		t.Error("too many")
+	must.Do(t, errOf2(w.Provision.Join(t.Context(), j.attempt())))
+	must.Do(t, errOf2(w.Provision.Confirm(t.Context(), j.id())))
+	if t.Logf("%d bytes", sent.Load()); sent.Load() > 3650 { // the budget is 4 KB, of which revisions and frames take about 300 bytes
+		t.Errorf("a join sends %v bytes to each other proxy, want at most 3650", sent.Load())
 	}
+
 	e := state.PutKey(&used)
 	e.Value, used.RecentUses = state.ForFollowers(e.Key, e.Value), nil
 	if v, _ := state.Build([]store.Entry{e}, w.view().Revision); !reflect.DeepEqual(v.Keyring.Keys[used.ID], &used) {
-		t.Errorf("a follower has the key %+v", v.Keyring.Keys[used.ID])
+		t.Errorf("key as sent to a follower = %+v, want the stored key without RecentUses", v.Keyring.Keys[used.ID])
 	}
 }
 
-// cpuOf is the CPU time of the process while f runs.
+// cpuOf returns the CPU time that the process uses while f runs.
 func cpuOf(b *testing.B, f func()) time.Duration {
 	var before, after syscall.Rusage
 	must.Do(b, syscall.Getrusage(syscall.RUSAGE_SELF, &before))
@@ -271,30 +286,33 @@ func cpuOf(b *testing.B, f func()) time.Duration {
 	return time.Duration(after.Utime.Nano() + after.Stime.Nano() - before.Utime.Nano() - before.Stime.Nano())
 }
 
-// BenchmarkMembers measures a leader with written node records, in 200 regions. Run it with -benchtime 20x:
-// a rotation takes seconds.
+// BenchmarkMembers measures the leader's CPU time in a mesh of 200 regions whose node records are written
+// directly. Run it with -benchtime 20x, because a rotation takes seconds.
 func BenchmarkMembers(b *testing.B) {
 	for _, count := range []int{500, 5000, 10000} {
 		b.Run(fmt.Sprint(count), func(b *testing.B) {
-			w := newWorld(b)
+			w := newFixture(b)
 			w.configure(func(c *control.Config) { c.Tick = time.Second })
 			w.start().runs(w.firstNode, feature.All().Names())
 			w.enableMemberKeys()
 			w.addCopiesOf(w.joinedUpgraded("model"), count, 200)
 			key := w.issue(nil)
+
 			var joined []*joiner
 			var joins, leaves, idle time.Duration
 			for b.Loop() {
 				j := newJoiner(b, key, fmt.Sprint("web-", len(joined)), "region-0")
 				j.body.Features, joined = feature.All().Names(), append(joined, j)
 				joins += cpuOf(b, func() {
-					must.Do(b, second(w.Provision.Join(b.Context(), j.attempt())))
-					must.Do(b, second(w.Provision.Confirm(b.Context(), j.id())))
+					must.Do(b, errOf2(w.Provision.Join(b.Context(), j.attempt())))
+					must.Do(b, errOf2(w.Provision.Confirm(b.Context(), j.id())))
 				})
 			}
+
 			for _, j := range joined {
 				leaves += cpuOf(b, func() { w.leaves(j) })
 			}
+
 			w.settled()
 			idle = cpuOf(b, func() {
 				s := w.Secrets
@@ -306,8 +324,9 @@ func BenchmarkMembers(b *testing.B) {
 				}
 			})
 			rotation := cpuOf(b, func() {
-				must.Do(b, second(w.Secrets.RotateRecipientGroup(b.Context(), "admin/ana", keyring.GroupProxies)))
+				must.Do(b, errOf2(w.Secrets.RotateRecipientGroup(b.Context(), "admin/ana", keyring.GroupProxies)))
 			})
+
 			each := func(d time.Duration) float64 { return d.Seconds() * 1000 / float64(len(joined)) }
 			b.ReportMetric(each(joins), "cpu-ms/join")
 			b.ReportMetric(each(leaves), "cpu-ms/departure")

@@ -20,7 +20,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/identity"
 )
 
-// enrolledNode is a node's identity in a data directory of its own, with the authorities of its mesh.
+// enrolledNode is a node's identity in its own data directory, together with the CAs of its mesh.
 type enrolledNode struct {
 	*identity.Identity
 	config      identity.Config
@@ -38,9 +38,11 @@ func enroll(t *testing.T) *enrolledNode {
 			Path: dir, URLs: []string{seal.KeyFileURL(filepath.Join(dir, "seal.key"))}}},
 		authorities: map[string]*keyring.Authority{}, keys: keyring.AuthorityKeys{}, now: time.Now(),
 	}
+
 	first, key, err := keyring.NewAuthority(nil, n.now, "mesh.test")
 	check(t, err)
 	n.authorities[first.Serial], n.keys[first.Serial] = &first, key
+
 	n.Identity, err = identity.Open(t.Context(), n.config)
 	check(t, err)
 	check(t, n.Enroll("n-1", "m-1", "mesh.test", revision.Revision{Epoch: 1}, identity.Contact{
@@ -68,7 +70,7 @@ func (n *enrolledNode) view() *keyring.Snapshot {
 	return keyring.NewSnapshot(revision.Revision{}, keyring.Contents{Authorities: n.authorities})
 }
 
-// prepareAuthority adds the mesh's next authority.
+// prepareAuthority adds the mesh's next CA.
 func (n *enrolledNode) prepareAuthority(t *testing.T) *keyring.Authority {
 	t.Helper()
 	next, key, err := keyring.NewAuthority(nil, n.now, "mesh.test")
@@ -90,7 +92,8 @@ func check(t *testing.T, err error) {
 	}
 }
 
-// verifies reports whether the chain leads a node that joins to the root that it pinned.
+// verifies reports whether a joining node that has pinned the given root would accept the certificate
+// chain.
 func verifies(t *testing.T, cert *tls.Certificate, pin [32]byte) bool {
 	t.Helper()
 	var chain []*x509.Certificate
@@ -103,38 +106,39 @@ func verifies(t *testing.T, cert *tls.Certificate, pin [32]byte) bool {
 	return err == nil
 }
 
-func TestThePresentedChainFollowsTheAuthorities(t *testing.T) {
+func TestPresentedChainFollowsCARotation(t *testing.T) {
 	t.Parallel()
 	n := enroll(t)
 	before := n.presented.Certificate()
 	check(t, n.FollowAuthorities(n.presented, n.view()))
 	if n.presented.Certificate() != before {
-		t.Error("the node presents another chain, but no authority changed")
+		t.Error("the presented chain changed although no CA changed")
 	}
 
 	next := n.prepareAuthority(t)
 	pin := keyring.Pin(next.Certificate)
 	if verifies(t, n.presented.Certificate(), pin) {
-		t.Fatal("the chain leads to the new root already")
+		t.Fatal("the chain verifies against the new root before FollowAuthorities was called")
 	}
 	check(t, n.FollowAuthorities(n.presented, n.view()))
 
 	if !verifies(t, n.presented.Certificate(), pin) || !n.presented.Certificate().Leaf.Equal(before.Leaf) {
-		t.Error("the chain of the old certificate does not lead to the new root")
+		t.Error("after FollowAuthorities, want the same leaf certificate with a chain that verifies against the new root")
 	}
 	if bundle, err := n.Bundle(); err != nil || !bundle.Roots.Equal(n.view().Roots()) {
-		t.Errorf("the node trusts other certificates than the roots: %v", err)
+		t.Errorf("the trust bundle differs from the mesh's roots (error %v)", err)
 	}
+
 	again, err := identity.Read(t.Context(), n.config.Directory)
 	check(t, err)
 	stored, err := again.Present()
 	check(t, err)
 	if !slices.EqualFunc(stored.Certificate().Certificate, n.presented.Certificate().Certificate, slices.Equal) {
-		t.Error("the new chain was not stored")
+		t.Error("the chain read from disk differs from the presented chain, want the new chain stored")
 	}
 }
 
-func TestARenewedCertificateIsPresented(t *testing.T) {
+func TestRenewedCertificateIsPresented(t *testing.T) {
 	t.Parallel()
 	n := enroll(t)
 	next := n.prepareAuthority(t)
@@ -144,32 +148,34 @@ func TestARenewedCertificateIsPresented(t *testing.T) {
 
 	for serial, a := range n.authorities {
 		if !verifies(t, n.presented.Certificate(), keyring.Pin(a.Certificate)) {
-			t.Errorf("the chain does not lead to authority %s", serial)
+			t.Errorf("the renewed chain does not verify against CA %s", serial)
 		}
 	}
 	if key, ok := n.presented.Certificate().PrivateKey.(ed25519.PrivateKey); !ok || !key.Equal(n.NodeKey()) {
-		t.Error("the node presents another key")
+		t.Error("the presented private key is not the node's key")
 	}
+
 	presented := n.presented.Certificate()
-	// The next renewal, which is due, brings a new chain.
+	// If the view lacks the certificate's issuer, the chain is kept until the next renewal replaces it.
 	check(t, n.FollowAuthorities(n.presented, enroll(t).view()))
 	if n.presented.Certificate() != presented {
-		t.Error("a view without the issuer changed the chain")
+		t.Error("a view without the issuer changed the presented chain, want it unchanged")
 	}
+
 	for name, chain := range map[string][][]byte{"not a certificate": {[]byte("x")},
 		"too many": slices.Repeat([][]byte{leaf.Raw}, keyring.MaxChain)} {
 		if err := n.Renewed(n.presented, leaf.Raw, chain); err == nil || n.presented.Certificate() != presented {
-			t.Errorf("%s: the chain was accepted", name)
+			t.Errorf("%s: Renewed accepted the invalid chain, want an error and no change", name)
 		}
 	}
 }
 
-func TestADataDirectoryBelongsToOneNode(t *testing.T) {
+func TestOpenRejectsDataDirectoryOfAnotherNode(t *testing.T) {
 	t.Parallel()
 	n := enroll(t)
 	for name, change := range map[string]struct {
 		of   func(*identity.Config)
-		want string // in the error; empty: it opens
+		want string // text of the expected error; empty for success
 	}{
 		"the same node":      {func(*identity.Config) {}, ""},
 		"another name":       {func(c *identity.Config) { c.Name = "other" }, `name "other"`},
@@ -188,24 +194,24 @@ func TestADataDirectoryBelongsToOneNode(t *testing.T) {
 				check(t, err)
 				if !id.NodeKey().Equal(n.NodeKey()) || !id.Enrolled() || id.NodeID != "n-1" || id.MeshID != "m-1" ||
 					!slices.Equal(id.ControlNodes(), n.ControlNodes()) {
-					t.Errorf("another identity: %+v", id.Public)
+					t.Errorf("reopened identity = %+v, want the enrolled node's key, IDs and control nodes", id.Public)
 				}
 				return
 			}
 			if !fault.Is(err, fault.Invalid) || !strings.Contains(err.Error(), change.want) {
-				t.Errorf("error %v, want Invalid with %q", err, change.want)
+				t.Errorf("Open: got error %v, want Invalid with %q", err, change.want)
 			}
 		})
 	}
 }
 
-func TestADataDirectoryWithoutANode(t *testing.T) {
+func TestReadEmptyDataDirectoryReturnsNotFound(t *testing.T) {
 	t.Parallel()
 	dir := seal.Directory{Path: t.TempDir()}
 	if _, err := identity.Read(t.Context(), dir); !fault.Is(err, fault.NotFound) {
-		t.Errorf("error %v, want NotFound", err)
+		t.Errorf("Read: got error %v, want NotFound", err)
 	}
 	if files, err := os.ReadDir(dir.Path); err != nil || len(files) > 0 {
-		t.Errorf("reading left %v, %v", files, err)
+		t.Errorf("directory contents after Read = %v, %v; want it still empty", files, err)
 	}
 }

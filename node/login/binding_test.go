@@ -11,8 +11,8 @@ import (
 
 const stateCookie = "__Host-iapmesh_state"
 
-// oneDomain gives the sign-in host and billing a domain for which browsers take cookies, as a company's hosts
-// have.
+// oneDomain moves the sign-in host and billing under one parent domain for which browsers accept cookies,
+// as is typical for a company's hosts.
 func (mesh *testMesh) oneDomain() {
 	mesh.t.Helper()
 	for region := range mesh.regions {
@@ -24,11 +24,12 @@ func (mesh *testMesh) oneDomain() {
 		"billing.mesh.localhost").Replace(mesh.yaml()))
 }
 
-// begun is the address of the sign-in host to which a browser is sent that asks for an application.
-func (u *user) begun(address string) string {
+// beginSignIn requests an application's URL and returns the sign-in host URL to which the browser is
+// redirected.
+func (u *user) beginSignIn(address string) string {
 	u.mesh.t.Helper()
 	u.stopAt("/.iapmesh/sign_in")
-	defer u.goOn()
+	defer u.followRedirects()
 	location, err := u.get(address).Location()
 	if err != nil {
 		u.mesh.t.Fatal(err)
@@ -36,27 +37,27 @@ func (u *user) begun(address string) string {
 	return location.String()
 }
 
-// ticketFor is the address with a ticket to which a sign-in leads that somebody else has begun, on the
-// application's host.
+// ticketFor continues a sign-in that another browser has begun. It returns the resulting ticket URL on the
+// application's host, without visiting it.
 func (u *user) ticketFor(begun string) string {
 	u.mesh.t.Helper()
-	u.steer = func(to *url.URL) error {
+	u.onRedirect = func(to *url.URL) error {
 		if to.Path == handoffPath && !strings.HasPrefix(to.Host, "auth.") {
 			return http.ErrUseLastResponse
 		}
 		return nil
 	}
-	defer u.goOn()
+	defer u.followRedirects()
 	location, err := u.get(begun).Location()
 	if err != nil || location.Path != handoffPath {
-		u.mesh.t.Fatalf("no ticket: %v %v", location, err)
+		u.mesh.t.Fatalf("redirect location = %v (error %v), want a hand-off URL with a ticket", location, err)
 	}
 	return location.String()
 }
 
-// TestATicketThatAScriptHasSeenIsWorthNothing plays a script in billing, which an attacker has written: it
-// opens a sign-in that the attacker began, and gets to see the address with the ticket, by whatever means.
-func TestATicketThatAScriptHasSeenIsWorthNothing(t *testing.T) {
+// An attacker's script on the billing host makes the victim's browser continue a sign-in that the attacker
+// began, and somehow reads the resulting ticket URL. The attacker must not be able to redeem that ticket.
+func TestTicketLeakedToScriptCannotBeRedeemed(t *testing.T) {
 	t.Parallel()
 	for host, domains := range map[string]func(*testMesh){
 		"billing.mesh": (*testMesh).oneDomain, "billing.shop": (*testMesh).manyDomains,
@@ -65,45 +66,47 @@ func TestATicketThatAScriptHasSeenIsWorthNothing(t *testing.T) {
 			t.Parallel()
 			mesh := newTestMesh(t)
 			domains(mesh)
-			mesh.aScriptSeesATicket(host)
+			mesh.checkLeakedTicketIsRejected(host)
 		})
 	}
 }
 
-func (mesh *testMesh) aScriptSeesATicket(host string) {
+func (mesh *testMesh) checkLeakedTicketIsRejected(host string) {
 	t := mesh.t
 	victim, thief := mesh.user(), mesh.user()
-	if g := mesh.greeted(victim.signIn(mesh.url("eu", host, "/"), ana)); g.Email != ana {
-		t.Fatalf("greeted as %+v", g)
+	if g := mesh.expectSignedIn(victim.signIn(mesh.url("eu", host, "/"), ana)); g.Email != ana {
+		t.Fatalf("the victim is signed in as %+v, want ana", g)
 	}
-	ticket := victim.ticketFor(thief.begun(mesh.url("eu", host, "/")))
+
+	ticket := victim.ticketFor(thief.beginSignIn(mesh.url("eu", host, "/")))
 	at, err := url.Parse(ticket)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for _, region := range []string{"us", "eu"} { // no node has seen the ticket yet
 		at.Host = host + ".localhost:" + mesh.port(region)
-		mesh.refused(thief.get(at.String()), http.StatusBadRequest, "cannot be completed")
+		mesh.expectPage(thief.get(at.String()), http.StatusBadRequest, "cannot be completed")
 		if _, has := thief.Cookie(at.String(), session.CookieName); has {
-			t.Fatalf("the thief has a session in %s", region)
+			t.Fatalf("the thief got a session in region %s, want none", region)
 		}
 	}
 
-	// The script can give the user's browser the attacker's state cookie, but then it is the user who is
-	// signed in.
+	// The script can plant the attacker's state cookie in the victim's browser, but that only signs the victim
+	// in as themselves.
 	state, _ := thief.Cookie(mesh.url("eu", host, "/"), stateCookie)
 	if state == nil {
-		t.Fatal("the thief's browser has no state cookie: the test shows nothing")
+		t.Fatal("the thief's browser has no state cookie, which the rest of the test needs")
 	}
-	victim.keep(mesh.url("eu", host, "/"), stateCookie, state.Value)
-	if g := mesh.greeted(victim.get(thief.begun(mesh.url("eu", host, "/")))); g.Email != ana {
-		t.Errorf("greeted as %+v", g)
+	victim.setCookie(mesh.url("eu", host, "/"), stateCookie, state.Value)
+	if g := mesh.expectSignedIn(victim.get(thief.beginSignIn(mesh.url("eu", host, "/")))); g.Email != ana {
+		t.Errorf("with the attacker's state cookie, the victim is signed in as %+v, want ana", g)
 	}
 }
 
-// TestNoPageIsShownUnderTheAddressOfATicket makes a ticket fail in every way that a script can bring about,
-// and others.
-func TestNoPageIsShownUnderTheAddressOfATicket(t *testing.T) {
+// However a ticket fails, including in the ways that a script can provoke, the error page must be served at
+// a URL that no longer contains the ticket.
+func TestErrorPageURLNeverContainsTicket(t *testing.T) {
 	t.Parallel()
 	for name, test := range map[string]struct {
 		spoil  func(mesh *testMesh, u *user, ticket string) string
@@ -111,11 +114,11 @@ func TestNoPageIsShownUnderTheAddressOfATicket(t *testing.T) {
 	}{
 		"the state cookie is gone": {func(_ *testMesh, u *user,
 			ticket string) string {
-			u.keep(ticket, stateCookie, "")
+			u.setCookie(ticket, stateCookie, "")
 			return ticket
 		}, http.StatusBadRequest},
 		"the state cookie is another": {func(_ *testMesh, u *user, ticket string) string {
-			u.keep(ticket, stateCookie, strings.Repeat("A", 26))
+			u.setCookie(ticket, stateCookie, strings.Repeat("A", 26))
 			return ticket
 		}, http.StatusBadRequest},
 		"another browser": {func(mesh *testMesh, u *user, ticket string) string {
@@ -138,7 +141,7 @@ func TestNoPageIsShownUnderTheAddressOfATicket(t *testing.T) {
 			return ticket
 		}, http.StatusNotFound},
 		"in the other region": {func(mesh *testMesh, u *user, ticket string) string {
-			u.keep(ticket, stateCookie, "")
+			u.setCookie(ticket, stateCookie, "")
 			return strings.Replace(ticket, mesh.port("eu"), mesh.port("us"), 1)
 		}, http.StatusBadRequest},
 	} {
@@ -146,19 +149,21 @@ func TestNoPageIsShownUnderTheAddressOfATicket(t *testing.T) {
 			t.Parallel()
 			mesh := newTestMesh(t)
 			u := mesh.user()
+
 			page := u.get(test.spoil(mesh, u, u.ticketURL(mesh.url("eu", "billing", "/x?y=z"), ana)))
 			if page.Request.URL.Query().Has("ticket") || page.StatusCode != test.status {
-				t.Errorf("%d at %s: %s", page.StatusCode, page.Request.URL, body(t, page))
+				t.Errorf("got status %d at %s, want %v at a URL without the ticket; page: %s",
+					page.StatusCode, page.Request.URL, test.status, body(t, page))
 			}
 			if h := page.Header; h.Get("Cross-Origin-Opener-Policy") != "same-origin" ||
 				h.Get("X-Frame-Options") != "DENY" {
-				t.Errorf("header %v", h)
+				t.Errorf("response headers = %v, want Cross-Origin-Opener-Policy: same-origin and X-Frame-Options: DENY", h)
 			}
 		})
 	}
 }
 
-func TestAPageWithoutATicketLeadsNowhereElse(t *testing.T) {
+func TestHandoffErrorPageLinksOnlyToOwnHosts(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	for query, want := range map[string]string{
@@ -171,10 +176,11 @@ func TestAPageWithoutATicketLeadsNowhereElse(t *testing.T) {
 	} {
 		page := mesh.user().get(mesh.url("eu", "billing", handoffPath+query))
 		if got := links(t, page); len(got) == 0 || got[0] != want {
-			t.Errorf("%s leads to %q, want %s", query, got, want)
+			t.Errorf("links on the hand-off page with query %s = %q, want %s first", query, got, want)
 		}
 	}
+
 	if log := mesh.regions["eu"].log.String(); log != "" {
-		t.Errorf("strangers fill the log: %s", log)
+		t.Errorf("unauthenticated requests were logged, want an empty log: %s", log)
 	}
 }

@@ -15,7 +15,8 @@ func FuzzSealed(f *testing.F) {
 	mesh := newTestMesh(f)
 	f.Fuzz(func(t *testing.T, context, text string) {
 		if opened, err := mesh.regions["eu"].login.OpenAll(mesh.views.Load(), context, text); err != nil || opened {
-			t.Errorf("%q opened as something that this mesh sealed: %v", text, err)
+			t.Errorf("OpenAll(%q) decrypted the text or failed (error %v), want arbitrary text rejected without an error",
+				text, err)
 		}
 	})
 }
@@ -27,17 +28,19 @@ func FuzzUnpack(f *testing.F) {
 	}
 	f.Add(packed)
 	f.Add([]byte{})
+
 	f.Fuzz(func(t *testing.T, packed []byte) {
 		token, err := login.Unpack(packed)
 		if err != nil {
 			return
 		}
+
 		again, err := login.Pack(token)
 		if err != nil {
 			t.Fatal(err)
 		}
 		if back, err := login.Unpack(again); err != nil || back != token {
-			t.Errorf("%q came back as %q: %v", token, back, err)
+			t.Errorf("Pack and Unpack turned %q into %q (error %v), want it unchanged", token, back, err)
 		}
 	})
 }

@@ -20,14 +20,14 @@ import (
 
 const clientCallback = "http://127.0.0.1:40404/callback"
 
-// UseGrant takes every token of the sign-in that it renews.
-func (e *ended) UseGrant(ctx context.Context, req *iapmeshv1.UseGrantRequest) (*iapmeshv1.UseGrantResponse, error) {
+// UseGrant accepts every token that does not end in ".forged", and answers with the renewed sign-in.
+func (e *fakeLeader) UseGrant(ctx context.Context, req *iapmeshv1.UseGrantRequest) (*iapmeshv1.UseGrantResponse, error) {
 	if strings.HasSuffix(req.Token, ".forged") {
 		return nil, signins.ErrOver
 	}
 	in, err := e.RenewSession(ctx, "", "", "")
 	if err != nil {
-		return nil, fault.New(fault.Conflict, "another term") // not only Unavailable may pass
+		return nil, fault.New(fault.Conflict, "another term") // the proxy must treat other errors than Unavailable as temporary too
 	}
 	return &iapmeshv1.UseGrantResponse{Session: in, RefreshToken: "next"}, nil
 }
@@ -45,11 +45,12 @@ func (mesh *testMesh) authorizeURL(client, state, verifier string) string {
 		oauth2.SetAuthURLParam("resource", mesh.url("eu", "billing", "/mcp")))
 }
 
-// answerClient sends the form of the consent page, as a page of that origin does.
+// answerClient submits the consent form with the given answer and Origin header. It does not follow the
+// redirect to the MCP client.
 func (u *user) answerClient(page *http.Response, origin, answer string) *http.Response {
 	u.mesh.t.Helper()
 	u.stopAt("/callback")
-	defer u.goOn()
+	defer u.followRedirects()
 	r, err := http.NewRequestWithContext(u.mesh.t.Context(), http.MethodPost, page.Request.URL.String(),
 		strings.NewReader("answer="+answer))
 	if err != nil {
@@ -60,6 +61,7 @@ func (u *user) answerClient(page *http.Response, origin, answer string) *http.Re
 	if origin != "" {
 		r.Header.Set("Origin", origin)
 	}
+
 	resp, err := u.Client.Do(r)
 	if err != nil {
 		u.mesh.t.Fatal(err)
@@ -68,7 +70,7 @@ func (u *user) answerClient(page *http.Response, origin, answer string) *http.Re
 	return resp
 }
 
-func TestConsent(t *testing.T) {
+func TestMCPConsentFlowFromAuthorizationToToken(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	var fetched atomic.Int32
@@ -82,32 +84,36 @@ func TestConsent(t *testing.T) {
 	u := mesh.user()
 
 	mesh.addMCP("dev", "")
-	mesh.refused(u.get(start), http.StatusForbidden, "mcp.metadata_hosts")
+	mesh.expectPage(u.get(start), http.StatusForbidden, "mcp.metadata_hosts")
 	if why := mesh.failures.all()[0].Reason; !strings.Contains(why, client) || !strings.Contains(why, clientCallback) {
-		t.Errorf("the record does not say what an administrator would have to list: %s", why)
+		t.Errorf("denial reason = %s, want it to name the client ID and redirect URI that an administrator would have to allow",
+			why)
 	}
+
 	listed := "metadata_hosts: ['" + documents.Listener.Addr().String() + "']"
 	mesh.addMCP("dev", listed)
 	if u.get(start); fetched.Load() != 0 {
-		t.Error("a stranger has made the node fetch a document")
+		t.Error("an unauthenticated request made the node fetch the client metadata document, want no fetch before sign-in")
 	}
 
-	// Of the two providers, the route names one: there is no choice.
+	// The route accepts only one of the two providers, so no provider chooser is shown.
 	page := u.signIn(start, ana)
 	for _, text := range []string{ana, "&lt;b&gt;Desk", "<strong>127.0.0.1:40404</strong>", "Any local program"} {
-		mesh.refused(page, http.StatusOK, text)
+		mesh.expectPage(page, http.StatusOK, text)
 	}
 	if page.Request.URL.Hostname() != "auth.localhost" || page.Header.Get("X-Frame-Options") != "DENY" ||
 		!strings.Contains(page.Header.Get("Content-Security-Policy"), "frame-ancestors 'none'") {
-		t.Errorf("the page at %s may be framed or scripted: %v", page.Request.URL.Host, page.Header)
+		t.Errorf("the consent page is served by %s with headers %v, want the sign-in host, with framing forbidden",
+			page.Request.URL.Host, page.Header)
 	}
-	mesh.refused(u.answerClient(page, own, "allow"), http.StatusServiceUnavailable, "Try again") // no leader
+
+	mesh.expectPage(u.answerClient(page, own, "allow"), http.StatusServiceUnavailable, "Try again") // the leader is unavailable
 	mesh.keepSignIn()
-	mesh.refused(u.answerClient(page, mesh.url("eu", "billing", ""), "allow"), http.StatusForbidden, "another site")
-	mesh.refused(u.answerClient(page, "", "allow"), http.StatusForbidden, "another site")
-	mesh.refused(mesh.user().answerClient(page, own, "allow"), http.StatusForbidden, "session has ended")
+	mesh.expectPage(u.answerClient(page, mesh.url("eu", "billing", ""), "allow"), http.StatusForbidden, "another site")
+	mesh.expectPage(u.answerClient(page, "", "allow"), http.StatusForbidden, "another site")
+	mesh.expectPage(mesh.user().answerClient(page, own, "allow"), http.StatusForbidden, "session has ended")
 	mesh.auditLog.full.Store(true)
-	mesh.refused(u.answerClient(page, own, "allow"), http.StatusServiceUnavailable, "Try again")
+	mesh.expectPage(u.answerClient(page, own, "allow"), http.StatusServiceUnavailable, "Try again")
 	mesh.auditLog.full.Store(false)
 
 	var code string
@@ -121,11 +127,13 @@ func TestConsent(t *testing.T) {
 		got, records := to.Query(), mesh.auditLog.all()
 		if code = got.Get("code"); got.Get("error") != test.refusal || (code == "") == (test.refusal == "") ||
 			got.Get("state") != state || got.Get("iss") != mesh.url("eu", "billing", "") {
-			t.Errorf("%s: the client gets %s", test.answer, to)
+			t.Errorf("answer %s redirects the client to %s, want a code or access_denied to match the answer, plus state and iss",
+				test.answer, to)
 		}
 		if r := records[len(records)-1]; r.Decision != test.decision || r.Detail["by"] != "mcp consent" ||
 			r.Detail["client"] != client || r.Route != "tickets" || r.Actor.Email != ana {
-			t.Errorf("%s: recorded as %+v", test.answer, r)
+			t.Errorf("audit record of answer %s = %+v, want an \"mcp consent\" record with that decision, the client, the route and ana",
+				test.answer, r)
 		}
 	}
 
@@ -133,14 +141,15 @@ func TestConsent(t *testing.T) {
 		t.Helper()
 		if got := mesh.post("us", "billing", "/.iapmesh/oauth/token", url.Values{"grant_type": {"authorization_code"},
 			"client_id": {client}, "code": {code}, "code_verifier": {verifier}}, &struct{}{}); got != want {
-			t.Errorf("%s: %d, want %d", what, got, want)
+			t.Errorf("token request (%s): status = %d, want %d", what, got, want)
 		}
 	}
+
 	redeem("the code", code, http.StatusOK)
 	mesh.auditLog.full.Store(true)
 	redeem("without a record", code, http.StatusServiceUnavailable)
 	mesh.auditLog.full.Store(false)
-	mesh.ended.signIn.Store(nil)
+	mesh.leader.signIn.Store(nil)
 	redeem("without a leader", code, http.StatusServiceUnavailable)
 	mesh.keepSignIn()
 	mesh.addMCP("other", listed)
@@ -148,16 +157,17 @@ func TestConsent(t *testing.T) {
 
 	now := mesh.now()
 	mesh.stopped.Store(&now)
-	says, _, _ := strings.Cut(code, ".")
+	payload, _, _ := strings.Cut(code, ".")
 	for status, tries := http.StatusBadRequest, 0; status != http.StatusTooManyRequests; tries++ {
 		status = mesh.post("us", "billing", "/.iapmesh/oauth/token", url.Values{"grant_type": {"authorization_code"},
-			"client_id": {client}, "code": {says + ".forged"}, "code_verifier": {verifier}}, &struct{}{})
+			"client_id": {client}, "code": {payload + ".forged"}, "code_verifier": {verifier}}, &struct{}{})
 		if tries > 100 {
-			t.Fatal("one address can make the leader check any number of tokens")
+			t.Fatal("more than 100 forged tokens from one address were checked, want status 429")
 		}
 	}
 
-	// Another node has counted nothing yet. Each new token makes the leader write.
+	// The eu node has its own, unused rate limit. It limits valid token requests too, because each new token
+	// costs the leader a write.
 	mesh.addMCP("dev", listed)
 	for n := 1; n <= 61; n++ {
 		want := http.StatusOK
@@ -166,12 +176,12 @@ func TestConsent(t *testing.T) {
 		}
 		if got := mesh.post("eu", "billing", "/.iapmesh/oauth/token", url.Values{"grant_type": {"authorization_code"},
 			"client_id": {client}, "code": {code}, "code_verifier": {verifier}}, &struct{}{}); got != want {
-			t.Fatalf("token %d of one sign-in: %d, want %d", n, got, want)
+			t.Fatalf("token request %d for one sign-in: status = %d, want %d", n, got, want)
 		}
 	}
 }
 
-func TestTheOnlyMCPRouteIsTheDefaultResource(t *testing.T) {
+func TestOnlyMCPRouteOfHostIsDefaultResource(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	mesh.addMCP("dev", "")
@@ -179,13 +189,15 @@ func TestTheOnlyMCPRouteIsTheDefaultResource(t *testing.T) {
 	start, _ := url.Parse(mesh.authorizeURL("iapmesh", "s", verifier))
 	u.signIn(start.String(), ana)
 	mesh.keepSignIn()
+
 	for _, resource := range [][]string{nil, {mesh.url("eu", "billing", "")}, {mesh.url("eu", "billing", "/")}} {
 		query := start.Query()
 		query["resource"] = resource
 		start.RawQuery = query.Encode()
 		page := u.get(start.String())
-		mesh.refused(page, http.StatusOK, "Allow access to tickets?")
-		mesh.refused(page, http.StatusOK, "UTC</time> (in ")
+		mesh.expectPage(page, http.StatusOK, "Allow access to tickets?")
+		mesh.expectPage(page, http.StatusOK, "UTC</time> (in ")
+
 		to, err := u.answerClient(page, mesh.url("eu", "auth", ""), "allow").Location()
 		if err != nil {
 			t.Fatal(err)
@@ -193,15 +205,16 @@ func TestTheOnlyMCPRouteIsTheDefaultResource(t *testing.T) {
 		if got := mesh.post("eu", "billing", "/.iapmesh/oauth/token", url.Values{"grant_type": {"authorization_code"},
 			"client_id": {"iapmesh"}, "client_secret": {"any"}, "code": {to.Query().Get("code")},
 			"code_verifier": {verifier}, "resource": resource}, &struct{}{}); got != http.StatusOK {
-			t.Errorf("resource %q: the code gets %d", resource, got)
+			t.Errorf("token request with resource %q: status = %d, want 200", resource, got)
 		}
 	}
 }
 
-func TestARefusedRegistrationHasARecord(t *testing.T) {
+func TestRejectedClientRegistrationIsAudited(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	mesh.addMCP("dev", "")
+
 	const uri = "https://agent.example.org/callback"
 	r, _ := http.NewRequestWithContext(t.Context(), http.MethodPost, mesh.url("eu", "billing", "/.iapmesh/oauth/register"),
 		strings.NewReader(`{"client_name":"Agent","redirect_uris":["`+uri+`"]}`))
@@ -210,9 +223,11 @@ func TestARefusedRegistrationHasARecord(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer resp.Body.Close()
-	_, _ = io.Copy(io.Discard, resp.Body) // it ends when the handler has returned
+	_, _ = io.Copy(io.Discard, resp.Body) // the body ends only after the handler has returned
+
 	if got := mesh.failures.all(); resp.StatusCode != http.StatusBadRequest || len(got) != 1 ||
 		!strings.Contains(got[0].Reason, uri) || !strings.Contains(got[0].Reason, "Agent") {
-		t.Errorf("%s, with the records %+v", resp.Status, got)
+		t.Errorf("registration returned %s with audit records %+v, want 400 and one record that names the client and its redirect URI",
+			resp.Status, got)
 	}
 }

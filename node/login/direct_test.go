@@ -13,9 +13,10 @@ import (
 	"github.com/iapmesh/iapmesh/node/login"
 )
 
-// The console's tests have OpenID Connect. A stolen proxy has the mesh's key for SAML, so it can ask the
-// provider in the name of any request, and have the answer sent to the sign-in host.
-func TestASAMLAnswerCountsOnlyWhereItWasSentTo(t *testing.T) {
+// A compromised proxy has the mesh's SAML key, so it can reuse the ID of a console request and have the
+// provider send the response to the sign-in host. The console must reject such a response. The console's
+// own tests cover OpenID Connect.
+func TestSAMLResponseIsValidOnlyAtItsDestination(t *testing.T) {
 	t.Parallel()
 	const console = "https://console.localhost"
 	mesh := newTestMesh(t)
@@ -25,6 +26,7 @@ func TestASAMLAnswerCountsOnlyWhereItWasSentTo(t *testing.T) {
 	p.ServeHTTP(httptest.NewRecorder(), httptest.NewRequest(http.MethodPut, "/services/mesh", strings.NewReader(
 		strings.Replace(metadata, "</SPSSODescriptor>", `<AssertionConsumerService index="9" Location="`+console+
 			login.PathCallback+`" Binding="urn:oasis:names:tc:SAML:2.0:bindings:HTTP-POST"/></SPSSODescriptor>`, 1))))
+
 	d, view := login.NewDirect(mesh.regions["eu"].secrets, slog.New(slog.DiscardHandler), mesh.now), mesh.views.Load()
 	d.Patient()
 
@@ -38,10 +40,13 @@ func TestASAMLAnswerCountsOnlyWhereItWasSentTo(t *testing.T) {
 		if err := d.Ask(w, httptest.NewRequest(http.MethodGet, "/", nil), view, asked); err != nil {
 			t.Fatal(err)
 		}
+
 		forms, err := dev.Forms(p.answer(mesh.user(), w.Header().Get("Location")))
 		if err != nil || len(forms) != 1 || forms[0].Action != asked.Attempt.Redirect {
-			t.Fatalf("the provider answers with %+v, %v", forms, err)
+			t.Fatalf("the provider's response has the forms %+v (error %v), want one that posts to the requested callback",
+				forms, err)
 		}
+
 		back := httptest.NewRequest(http.MethodPost, login.PathCallback, strings.NewReader(url.Values{
 			"RelayState": {forms[0].Fields["RelayState"]}, "SAMLResponse": {forms[0].Fields["SAMLResponse"]}}.Encode()))
 		back.Header.Set("Content-Type", "application/x-www-form-urlencoded")
@@ -49,8 +54,9 @@ func TestASAMLAnswerCountsOnlyWhereItWasSentTo(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		if who, err := d.Verify(t.Context(), view, q, reply); slices.Contains(who.Groups, "corp/hr") != counts {
-			t.Errorf("an answer for %s: %+v, %v", sentTo, who, err)
+			t.Errorf("Verify of a response sent to %s = %+v, %v, want accepted = %v", sentTo, who, err, counts)
 		}
 	}
 }

@@ -9,27 +9,28 @@ import (
 	"testing"
 )
 
-func TestStrangersCannotMakeSignInsCountAsFailing(t *testing.T) {
+func TestForgedCallbacksDoNotMarkProviderAsFailing(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	for range 4 {
 		for name, value := range map[string]string{"code": "made-up", "error": "server_error", "iss": "other"} {
 			u := mesh.user()
-			if page := u.get(with(t, u.callbackURL(mesh.url("eu", "billing", "/"), ana), name, value)); page.StatusCode <
+			if page := u.get(withParam(t, u.callbackURL(mesh.url("eu", "billing", "/"), ana), name, value)); page.StatusCode <
 				http.StatusBadRequest {
-				t.Fatalf("another %s: %s", name, page.Status)
+				t.Fatalf("callback with a forged %s parameter: status = %s, want 400 or higher", name, page.Status)
 			}
 		}
 	}
+
 	if got := mesh.regions["eu"].login.Failing(mesh.views.Load()); len(got) > 0 {
-		t.Errorf("%v", got)
+		t.Errorf("Failing = %v, want no providers", got)
 	}
 }
 
-func TestWhichSignInsCountAsFailing(t *testing.T) {
+func TestOnlyProviderFaultsMarkProviderAsFailing(t *testing.T) {
 	t.Parallel()
-	answers := func(status int, body string) func(*evil) {
-		return func(e *evil) {
+	answers := func(status int, body string) func(*scriptedProvider) {
+		return func(e *scriptedProvider) {
 			e.answer = func(w http.ResponseWriter) bool {
 				w.Header().Set("Content-Type", "application/json")
 				w.WriteHeader(status)
@@ -38,12 +39,13 @@ func TestWhichSignInsCountAsFailing(t *testing.T) {
 			}
 		}
 	}
-	claim := func(name, value string) func(*evil) {
-		return func(e *evil) { e.claims = func(c map[string]any) { c[name] = value } }
+	claim := func(name, value string) func(*scriptedProvider) {
+		return func(e *scriptedProvider) { e.claims = func(c map[string]any) { c[name] = value } }
 	}
+
 	for name, tc := range map[string]struct {
-		spoil func(*evil)
-		want  string // empty: a visitor can cause it
+		spoil func(*scriptedProvider)
+		want  string // the expected warning; empty for errors that any visitor could cause, which must not warn
 	}{
 		"a wrong secret": {answers(401, `{"error":"invalid_client","error_description":"call 555"}`),
 			"(invalid_client)"},
@@ -56,7 +58,7 @@ func TestWhichSignInsCountAsFailing(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			mesh := newTestMesh(t)
-			e := mesh.evil()
+			e := mesh.startScriptedProvider()
 			tc.spoil(e)
 			after := func(signIns int) string {
 				for range signIns {
@@ -67,39 +69,45 @@ func TestWhichSignInsCountAsFailing(t *testing.T) {
 				}
 				return ""
 			}
+
 			if got := after(2); got != "" {
-				t.Errorf("after two: %s", got)
+				t.Errorf("warning after two failed sign-ins = %s, want none", got)
 			}
 			if got := after(1); !strings.Contains(got, tc.want) || (got == "") != (tc.want == "") ||
 				strings.Contains(got, "555") {
-				t.Errorf("after three: %q, want %q", got, tc.want)
+				t.Errorf("warning after three failed sign-ins = %q, want it to contain %q (none if that is empty) and not the provider's error description",
+					got, tc.want)
 			}
+
 			e.answer, e.claims = nil, nil
 			if got := after(1); got != "" {
-				t.Errorf("after one that works: %s", got)
+				t.Errorf("warning after a successful sign-in = %s, want none", got)
 			}
 		})
 	}
 }
 
-func TestSignInsCountAsFailingWhileTheProviderIsDown(t *testing.T) {
+func TestProviderOutageIsReportedAsFailingAndExpires(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	mesh.idps["dev"].down.Store(true)
 	for range 3 {
 		mesh.user().get(mesh.url("eu", "billing", "/"))
 	}
+
 	eu := mesh.regions["eu"].login
 	if got := eu.Failing(mesh.views.Load()); len(got) != 1 || got[0].Name != "dev" {
-		t.Errorf("%v", got)
+		t.Errorf("Failing = %v, want only the provider dev", got)
 	}
+
 	mesh.clock.Add(3600)
 	if got := eu.Failing(mesh.views.Load()); len(got) != 0 {
-		t.Errorf("an hour later: %v", got)
+		t.Errorf("Failing an hour later = %v, want no providers", got)
 	}
 }
 
-// afterRetry is what the node reports when it has had the time to try the providers again.
+// afterRetry advances the clock, runs one round of provider retries, and returns the node's warning, or ""
+// if there is none.
 func (mesh *testMesh) afterRetry() string {
 	eu := mesh.regions["eu"].login
 	mesh.clock.Add(30)
@@ -110,26 +118,27 @@ func (mesh *testMesh) afterRetry() string {
 	return ""
 }
 
-func TestOneFailedSignInMakesTheNodeTryUntilTheProviderIsBack(t *testing.T) {
+func TestFailedSignInTriggersRetriesUntilProviderRecovers(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	mesh.idps["dev"].down.Store(true)
 	mesh.user().get(mesh.url("eu", "billing", "/"))
 	if got := mesh.afterRetry(); !strings.Contains(got, "discover") {
-		t.Errorf("while it is down: %q", got)
+		t.Errorf("warning while the provider is down = %q, want a discovery error", got)
 	}
+
 	mesh.idps["dev"].down.Store(false)
 	if got := mesh.afterRetry(); got != "" {
-		t.Errorf("when it is back: %q", got)
+		t.Errorf("warning after the provider recovered = %q, want none", got)
 	}
 }
 
-func TestARetryEndsAWarningOnlyIfItProvesTheRepair(t *testing.T) {
+func TestRetryClearsWarningOnlyIfItProvesRecovery(t *testing.T) {
 	t.Parallel()
 	const refused, invalid, down = `401 invalid_client`, `400 invalid_grant`, `502 down`
 	for name, tc := range map[string]struct {
 		fault    string
-		repaired []string // the answers to the right secret, and to a wrong one
+		repaired []string // the provider's responses after the repair: first to the correct client secret, then to a wrong one
 		ends     bool
 	}{
 		"an outage":                          {down, []string{invalid}, true},
@@ -140,7 +149,7 @@ func TestARetryEndsAWarningOnlyIfItProvesTheRepair(t *testing.T) {
 			t.Parallel()
 			mesh := newTestMesh(t)
 			answers := make(chan string, 10)
-			mesh.evil().answer = func(w http.ResponseWriter) bool {
+			mesh.startScriptedProvider().answer = func(w http.ResponseWriter) bool {
 				answer := tc.fault
 				select {
 				case answer = <-answers:
@@ -153,24 +162,26 @@ func TestARetryEndsAWarningOnlyIfItProvesTheRepair(t *testing.T) {
 				fmt.Fprintf(w, `{"error":%q}`, code)
 				return true
 			}
+
 			mesh.user().get(mesh.url("eu", "billing", "/"))
 			if mesh.afterRetry() == "" {
-				t.Error("no warning after a sign-in and a retry")
+				t.Error("no warning after a failed sign-in and a failed retry, want one")
 			}
+
 			for _, answer := range tc.repaired {
 				answers <- answer
 			}
 			if got := mesh.afterRetry(); (got == "") != tc.ends {
-				t.Errorf("after the repair: %q", got)
+				t.Errorf("warning after the repair = %q, want cleared = %v", got, tc.ends)
 			}
 		})
 	}
 }
 
-func TestARetryFetchesTheKeysThatASignInDidNotGet(t *testing.T) {
+func TestRetryRefetchesUnavailableSigningKeys(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
-	e := mesh.evil()
+	e := mesh.startScriptedProvider()
 	var repaired atomic.Bool
 	e.discovery = func(doc map[string]any) { doc["jwks_uri"] = e.server.URL + "/v1.0/keys" }
 	e.graph = func(w http.ResponseWriter, r *http.Request) {
@@ -181,12 +192,14 @@ func TestARetryFetchesTheKeysThatASignInDidNotGet(t *testing.T) {
 		r.URL.Path = "/keys"
 		e.server.Config.Handler.ServeHTTP(w, r)
 	}
+
 	mesh.user().get(mesh.url("eu", "billing", "/"))
 	if got := mesh.afterRetry(); !strings.Contains(got, "its keys") {
-		t.Errorf("without keys: %q", got)
+		t.Errorf("warning while the JWKS is unavailable = %q, want it to mention \"its keys\"", got)
 	}
+
 	repaired.Store(true)
 	if got := mesh.afterRetry(); got != "" {
-		t.Errorf("with keys: %q", got)
+		t.Errorf("warning after the JWKS recovered = %q, want none", got)
 	}
 }

@@ -15,7 +15,7 @@ import (
 	gocmp "github.com/google/go-cmp/cmp"
 )
 
-// gitHub is no GitHub: it answers as GitHub's documentation says that a GitHub Enterprise Server does.
+// gitHub is a fake GitHub Enterprise Server, written from GitHub's documentation:
 //
 //	https://docs.github.com/apps/oauth-apps/building-oauth-apps/authorizing-oauth-apps
 //	https://docs.github.com/rest/users/users#get-the-authenticated-user and the pages on emails, orgs and teams
@@ -23,11 +23,11 @@ import (
 type gitHub struct {
 	server *httptest.Server
 	orgs   []string
-	user   string         // JSON; empty: octocat
-	emails string         // JSON; empty: octocat's
-	fail   map[string]int // statuses of the API, by path
-	hidden string         // the path whose list leaves out an organization with SAML single sign-on
-	scope  string         // that was asked for
+	user   string         // JSON response of /user; if empty, the user is octocat
+	emails string         // JSON response of /user/emails; if empty, octocat's addresses
+	fail   map[string]int // error status to return, by API path
+	hidden string         // the API path whose list omits an organization that requires SAML single sign-on
+	scope  string         // the scope that the client requested
 }
 
 func (g *gitHub) handler() http.Handler {
@@ -41,7 +41,7 @@ func (g *gitHub) handler() http.Handler {
 	mux.HandleFunc("POST /login/oauth/access_token", func(rw http.ResponseWriter, r *http.Request) {
 		answer := url.Values{"access_token": {"gho_1"}, "scope": {"read:org,read:user,user:email"},
 			"token_type": {"bearer"}}
-		switch { // errors come with the status 200
+		switch { // GitHub reports these errors with status 200
 		case r.PostFormValue("client_id") != "iapmesh", r.PostFormValue("client_secret") != clientSecret:
 			answer = url.Values{"error": {"incorrect_client_credentials"}}
 		case r.PostFormValue("code") != "good":
@@ -50,6 +50,7 @@ func (g *gitHub) handler() http.Handler {
 		rw.Header().Set("Content-Type", "application/x-www-form-urlencoded; charset=utf-8")
 		_, _ = rw.Write([]byte(answer.Encode()))
 	})
+
 	api := func(path string, answer func(page int, rw http.ResponseWriter) any) {
 		mux.HandleFunc("GET /api/v3"+path, func(rw http.ResponseWriter, r *http.Request) {
 			rw.Header().Set("Content-Type", "application/json; charset=utf-8")
@@ -69,6 +70,7 @@ func (g *gitHub) handler() http.Handler {
 			}
 		})
 	}
+
 	text := func(s, otherwise string) func(int, http.ResponseWriter) any {
 		return func(int, http.ResponseWriter) any {
 			if s == "" {
@@ -77,10 +79,11 @@ func (g *gitHub) handler() http.Handler {
 			return json.RawMessage(s)
 		}
 	}
+
 	api("/user", text(g.user, `{"login":"octocat","id":583231,"name":"The Octocat","email":null}`))
 	api("/user/emails", text(g.emails, `[{"email":"private@users.noreply.github.com","verified":true,"primary":false},
 		{"email":"octocat@example.com","verified":true,"primary":true,"visibility":"public"}]`))
-	api("/user/orgs", func(page int, rw http.ResponseWriter) any { // one on each page
+	api("/user/orgs", func(page int, rw http.ResponseWriter) any { // one organization per page
 		if page < len(g.orgs) {
 			rw.Header().Set("Link", fmt.Sprintf(`<%s/api/v3/user/orgs?per_page=100&page=%d>; rel="next", <%s/x>; rel="last"`,
 				g.server.URL, page+1, g.server.URL))
@@ -97,40 +100,40 @@ func (g *gitHub) handler() http.Handler {
 	return mux
 }
 
-func TestUsersOfGitHubSignInWithTheirOrganizationsAndTeams(t *testing.T) {
+func TestGitHubSignInMapsOrganizationsAndTeamsToGroups(t *testing.T) {
 	t.Parallel()
 	for name, test := range map[string]struct {
 		gitHub  gitHub
-		client  string // default iapmesh
-		rules   string // default: an allow for the team
-		want    greeting
+		client  string // the client ID; defaults to iapmesh
+		rules   string // the route's rules; by default, they allow the team acme/platform
+		want    identityEcho
 		refused int
 	}{
 		"organizations on three pages": {gitHub: gitHub{orgs: []string{"acme", "octo", "zoo"}},
-			want: greeting{Email: "octocat@example.com", Groups: []string{"dev/acme", "dev/acme/platform", "dev/octo",
+			want: identityEcho{Email: "octocat@example.com", Groups: []string{"dev/acme", "dev/acme/platform", "dev/octo",
 				"dev/zoo"}, Allowed: true}},
-		"no organization": {want: greeting{Email: "octocat@example.com", Groups: []string{"dev/acme/platform"},
+		"no organization": {want: identityEcho{Email: "octocat@example.com", Groups: []string{"dev/acme/platform"},
 			Allowed: true}},
 		"an address that is not verified": {gitHub: gitHub{
 			emails: `[{"email":"ceo@example.com","verified":false,"primary":true}]`},
-			want: greeting{Groups: []string{"dev/acme/platform"}, Allowed: true}},
+			want: identityEcho{Groups: []string{"dev/acme/platform"}, Allowed: true}},
 		"no permission for addresses": {gitHub: gitHub{fail: map[string]int{"/user/emails": 404}},
-			want: greeting{Groups: []string{"dev/acme/platform"}, Allowed: true}},
+			want: identityEcho{Groups: []string{"dev/acme/platform"}, Allowed: true}},
 		"no permission for teams": {gitHub: gitHub{fail: map[string]int{"/user/teams": 403}},
-			want: greeting{Email: "octocat@example.com", GroupsUnknown: true}},
+			want: identityEcho{Email: "octocat@example.com", GroupsUnknown: true}},
 		"hidden teams": {gitHub: gitHub{hidden: "/user/teams"},
-			want: greeting{Email: "octocat@example.com", GroupsUnknown: true}},
+			want: identityEcho{Email: "octocat@example.com", GroupsUnknown: true}},
 		"hidden organizations": {gitHub: gitHub{hidden: "/user/orgs"},
-			want: greeting{Email: "octocat@example.com", GroupsUnknown: true}},
+			want: identityEcho{Email: "octocat@example.com", GroupsUnknown: true}},
 		"an organization without a name": {gitHub: gitHub{orgs: []string{""}},
-			want: greeting{Email: "octocat@example.com", GroupsUnknown: true}},
+			want: identityEcho{Email: "octocat@example.com", GroupsUnknown: true}},
 		"an allow in other letter case": {gitHub: gitHub{orgs: []string{"Acme-Corp"}}, rules: "allow: [{groups: [dev/acme-corp]}]",
-			want: greeting{Email: "octocat@example.com", Groups: []string{"dev/Acme-Corp", "dev/acme/platform"}, Allowed: true}},
+			want: identityEcho{Email: "octocat@example.com", Groups: []string{"dev/Acme-Corp", "dev/acme/platform"}, Allowed: true}},
 		"a deny in other letter case": {gitHub: gitHub{orgs: []string{"Acme-Corp"}},
 			rules: "allow: [{authenticated: true}]\ndeny: [{groups: [dev/ACME-corp]}]",
-			want:  greeting{Email: "octocat@example.com", Groups: []string{"dev/Acme-Corp", "dev/acme/platform"}}},
+			want:  identityEcho{Email: "octocat@example.com", Groups: []string{"dev/Acme-Corp", "dev/acme/platform"}}},
 		"more organizations than it lists": {gitHub: gitHub{orgs: slices.Repeat([]string{"acme"}, 30)},
-			want: greeting{Email: "octocat@example.com", GroupsUnknown: true}},
+			want: identityEcho{Email: "octocat@example.com", GroupsUnknown: true}},
 		"no answer":                          {gitHub: gitHub{fail: map[string]int{"/user": 502}}, refused: http.StatusServiceUnavailable},
 		"nobody":                             {gitHub: gitHub{user: `{"login":"octocat"}`}, refused: http.StatusForbidden},
 		"a client that GitHub does not know": {client: "other", refused: http.StatusForbidden},
@@ -146,19 +149,21 @@ func TestUsersOfGitHubSignInWithTheirOrganizationsAndTeams(t *testing.T) {
 			text = strings.Replace(text, "client_id: iapmesh", "client_id: "+cmp.Or(test.client, "iapmesh"), 1)
 			mesh.apply(strings.Replace(text, "allow: [{groups: [dev/engineering]}]",
 				cmp.Or(test.rules, "allow: [{groups: [dev/acme/platform]}]"), 1))
+
 			page := mesh.user().get(mesh.url("eu", "billing", "/"))
 			if test.refused != 0 {
-				mesh.refused(page, test.refused, "You were not signed in")
+				mesh.expectPage(page, test.refused, "You were not signed in")
 				return
 			}
-			got := mesh.greeted(page)
+
+			got := mesh.expectSignedIn(page)
 			got.Session, got.Node, got.URI = "", "", ""
 			test.want.Subject = "dev/583231"
 			if diff := gocmp.Diff(test.want, got); diff != "" {
-				t.Errorf("greeted (-want +got):\n%s", diff)
+				t.Errorf("identity (-want +got):\n%s", diff)
 			}
 			if g.scope != "read:user user:email read:org" {
-				t.Errorf("asked for %q", g.scope)
+				t.Errorf("requested scope = %q, want \"read:user user:email read:org\"", g.scope)
 			}
 		})
 	}

@@ -16,14 +16,15 @@ const (
 	staff       = "9c0d3b54-0000-4000-8000-000000000001"
 )
 
-// groupRules lets everybody open billing but those in deny, and those in allow open wiki.
+// groupRules rewrites the configuration text so that billing admits every user outside the group deny, and
+// wiki admits the group allow.
 func (mesh *testMesh) groupRules(text, deny, allow string) string {
 	text = strings.Replace(text, "allow: [{groups: [dev/engineering]}]",
 		"allow: [{authenticated: true}]\ndeny: [{groups: [dev/"+deny+"]}]", 1)
 	return strings.Replace(text, "allow: [{groups: [dev/finance]}]", "allow: [{groups: [dev/"+allow+"]}]", 1)
 }
 
-// withGraph names a host as the provider's Microsoft Graph.
+// withGraph sets host as the provider's Microsoft Graph endpoint in the configuration text.
 func withGraph(text, host string) string {
 	return strings.Replace(text, "client_id: iapmesh\n", "client_id: iapmesh\n  microsoft_graph: "+host+"\n", 1)
 }
@@ -36,9 +37,8 @@ func objectIDs(n int) []string {
 	return out
 }
 
-// TestGroupsThatATokenLeavesOutComeFromMicrosoftGraph signs in a user of so many groups that Entra ID names
-// none of them.
-func TestGroupsThatATokenLeavesOutComeFromMicrosoftGraph(t *testing.T) {
+// The user has so many groups that Entra ID omits all of them from the ID token (group overage).
+func TestGroupOverageIsResolvedThroughMicrosoftGraph(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	mesh.startProvider("dev", idp.User{Username: ana, Groups: append(objectIDs(5000), staff)},
@@ -50,32 +50,34 @@ func TestGroupsThatATokenLeavesOutComeFromMicrosoftGraph(t *testing.T) {
 	u := mesh.user()
 	for _, at := range []string{mesh.url("eu", "billing", "/"), mesh.url("eu", "wiki", "/"),
 		mesh.url("us", "wiki", "/")} {
-		got := mesh.greeted(u.signIn(at, ana))
+		got := mesh.expectSignedIn(u.signIn(at, ana))
 		if !got.Allowed || got.GroupsUnknown || !slices.Equal(got.Groups, []string{"dev/" + staff}) {
-			t.Errorf("%s greets %+v", at, got)
+			t.Errorf("identity at %s = %+v, want access allowed and staff as the only group", at, got)
 		}
 	}
-	if got := mesh.greeted(mesh.user().signIn(mesh.url("eu", "billing", "/"), mallory)); got.Allowed {
-		t.Errorf("a contractor is let in: %+v", got)
+	if got := mesh.expectSignedIn(mesh.user().signIn(mesh.url("eu", "billing", "/"), mallory)); got.Allowed {
+		t.Errorf("a contractor was allowed, want denied: %+v", got)
 	}
 
-	// A policy names another group, of which the session knows nothing: the provider is asked again.
+	// The policy now refers to a group that the session has no information about, so the user is sent to the
+	// provider again.
 	mesh.apply(mesh.groupRules(text, objectIDs(1)[0], staff))
 	u.hops = nil
-	if got := mesh.greeted(u.get(mesh.url("eu", "billing", "/"))); got.Allowed || len(got.Groups) != 2 {
-		t.Errorf("after the change: %+v", got)
+	if got := mesh.expectSignedIn(u.get(mesh.url("eu", "billing", "/"))); got.Allowed || len(got.Groups) != 2 {
+		t.Errorf("identity after the policy change = %+v, want access denied and 2 groups", got)
 	}
 	if !slices.ContainsFunc(u.hops, func(hop string) bool { return strings.HasSuffix(hop, "/authorize") }) {
-		t.Errorf("the provider was not asked: %q", u.hops)
+		t.Errorf("redirects = %q, want a visit to the provider's /authorize", u.hops)
 	}
-	// Microsoft Graph knows no names: whether the user is in such a group cannot be told.
+	// Microsoft Graph returns only object IDs, so membership in a group that the policy refers to by name is
+	// unknown.
 	mesh.apply(mesh.groupRules(text, "contractors", staff))
-	if got := mesh.greeted(u.get(mesh.url("eu", "billing", "/"))); got.Allowed || !got.GroupsUnknown {
-		t.Errorf("by a group's name: %+v", got)
+	if got := mesh.expectSignedIn(u.get(mesh.url("eu", "billing", "/"))); got.Allowed || !got.GroupsUnknown {
+		t.Errorf("identity with a deny rule that uses a group's name = %+v, want access denied and the groups unknown", got)
 	}
 }
 
-func TestWithoutAListOfGroupsEveryRuleThatAsksForGroupsRefuses(t *testing.T) {
+func TestGroupRulesFailClosedWhenGroupsAreUnknown(t *testing.T) {
 	t.Parallel()
 	stolen := make(chan string, 10)
 	list := func(ids ...string) http.HandlerFunc {
@@ -83,15 +85,16 @@ func TestWithoutAListOfGroupsEveryRuleThatAsksForGroupsRefuses(t *testing.T) {
 			_ = json.NewEncoder(rw).Encode(map[string]any{"value": ids})
 		}
 	}
-	overage := func(c map[string]any) { // as Entra ID writes it
+	overage := func(c map[string]any) { // the group overage claims, in Entra ID's format
 		c["_claim_names"] = map[string]string{"groups": "src1"}
 		c["_claim_sources"] = map[string]any{"src1": map[string]string{"endpoint": "https://graph.windows.net/t/users/1/getMemberObjects"}}
 	}
+
 	for name, test := range map[string]struct {
-		claims         func(map[string]any)
-		graph          http.HandlerFunc // nil: the settings name none
-		billing, wiki  bool
-		knownByTheMesh bool
+		claims        func(map[string]any)
+		graph         http.HandlerFunc // if nil, Microsoft Graph is not configured
+		billing, wiki bool
+		groupsKnown   bool
 	}{
 		"a list that names the user":  {overage, list(staff), true, true, true},
 		"a list that denies the user": {overage, list(contractors, staff), false, true, true},
@@ -135,7 +138,7 @@ func TestWithoutAListOfGroupsEveryRuleThatAsksForGroupsRefuses(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			mesh := newTestMesh(t)
-			e := mesh.evil()
+			e := mesh.startScriptedProvider()
 			e.claims = test.claims
 			text := strings.Replace(mesh.yaml(), mesh.idps["dev"].server.URL, e.server.URL, 1)
 			if test.graph != nil {
@@ -145,38 +148,41 @@ func TestWithoutAListOfGroupsEveryRuleThatAsksForGroupsRefuses(t *testing.T) {
 						stolen <- r.Header.Get("Authorization")
 					}
 					if got := r.Header.Get("Authorization"); got != "Bearer a" {
-						t.Errorf("Graph is asked with %q", got)
+						t.Errorf("Authorization header sent to Graph = %q, want \"Bearer a\"", got)
 					}
 					test.graph(rw, r)
 				}
 			}
 			mesh.apply(mesh.groupRules(text, contractors, staff))
+
 			u := mesh.user()
 			defer func() {
 				if t.Failed() {
 					t.Log(mesh.regions["eu"].log.String())
 				}
 			}()
+
 			for _, region := range []string{"eu", "us"} {
-				billing, wiki := mesh.greeted(u.get(mesh.url(region, "billing", "/"))),
-					mesh.greeted(u.get(mesh.url(region, "wiki", "/?")))
+				billing, wiki := mesh.expectSignedIn(u.get(mesh.url(region, "billing", "/"))),
+					mesh.expectSignedIn(u.get(mesh.url(region, "wiki", "/?")))
 				if billing.Allowed != test.billing || wiki.Allowed != test.wiki ||
-					billing.GroupsUnknown == test.knownByTheMesh || wiki.GroupsUnknown == test.knownByTheMesh {
-					t.Errorf("%s: billing %+v, wiki %+v", region, billing, wiki)
+					billing.GroupsUnknown == test.groupsKnown || wiki.GroupsUnknown == test.groupsKnown {
+					t.Errorf("region %s: identity at billing = %+v and at wiki = %+v, want allowed = %v and %v, with groups known = %v",
+						region, billing, wiki, test.billing, test.wiki, test.groupsKnown)
 				}
 			}
 			if len(stolen) > 0 {
-				t.Errorf("the access token went elsewhere: %s", <-stolen)
+				t.Errorf("the access token was sent to a redirect or next-page target, want it kept private: %s", <-stolen)
 			}
 		})
 	}
 }
 
-// TestAUserOfManyGroupsKeepsThoseThatPoliciesName is for providers that put everything into the token.
-func TestAUserOfManyGroupsKeepsThoseThatPoliciesName(t *testing.T) {
+// Some providers put all of a user's groups into the ID token, which can be more than a session can hold.
+func TestSessionWithManyGroupsKeepsThoseUsedByPolicies(t *testing.T) {
 	t.Parallel()
 	for name, test := range map[string]struct {
-		groups, named int // of the user; of them, those that a policy names
+		groups, named int // the number of the user's groups, and how many of them a policy refers to
 		known         bool
 	}{
 		"all fit":        {groups: 100, known: true},
@@ -186,31 +192,33 @@ func TestAUserOfManyGroupsKeepsThoseThatPoliciesName(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			mesh := newTestMesh(t)
-			e := mesh.evil()
+			e := mesh.startScriptedProvider()
 			all := objectIDs(test.groups)
 			e.claims = func(c map[string]any) { c["groups"] = all }
 			named := append(slices.Clone(all[:test.named]), "others")
 			text := strings.Replace(mesh.yaml(), mesh.idps["dev"].server.URL, e.server.URL, 1)
 			mesh.apply(strings.Replace(text, "dev/engineering", "dev/"+strings.Join(named, ", dev/"), 1))
-			got := mesh.greeted(mesh.user().get(mesh.url("eu", "billing", "/")))
+
+			got := mesh.expectSignedIn(mesh.user().get(mesh.url("eu", "billing", "/")))
 			want := test.groups
 			if test.named > 0 {
 				want = test.named
 			}
 			if got.GroupsUnknown == test.known || test.known && len(got.Groups) != want ||
 				got.Allowed != (test.known && test.named > 0) {
-				t.Errorf("known %t, %d groups, allowed %t", !got.GroupsUnknown, len(got.Groups), got.Allowed)
+				t.Errorf("groups known = %t, %d groups, allowed = %t; want known = %v and, if known, %v groups, with access only if a policy names one",
+					!got.GroupsUnknown, len(got.Groups), got.Allowed, test.known, want)
 			}
 		})
 	}
 }
 
-func TestAListInOneValueNeverPassesADeny(t *testing.T) {
+func TestDelimitedGroupClaimCannotBypassDenyRule(t *testing.T) {
 	t.Parallel()
 	for name, test := range map[string]struct {
 		claim           any
 		separator, deny string
-		billing, wiki   bool // the first denies a group, the second allows eng
+		billing, wiki   bool // expected access: billing denies the group in deny, and wiki allows only eng
 	}{
 		"one value of a list":      {claim: []string{"eng,temps"}, deny: "temps"},
 		"with other parts":         {claim: []string{"eng,ops"}, deny: "temps", billing: true},
@@ -226,15 +234,17 @@ func TestAListInOneValueNeverPassesADeny(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			mesh := newTestMesh(t)
-			e := mesh.evil()
+			e := mesh.startScriptedProvider()
 			e.claims = func(c map[string]any) { c["groups"] = test.claim }
 			text := strings.Replace(mesh.yaml(), mesh.idps["dev"].server.URL, e.server.URL, 1)
 			text = strings.Replace(text, "client_id: iapmesh\n", "client_id: iapmesh\n  groups_separator: '"+test.separator+"'\n", 1)
 			mesh.apply(strings.Replace(mesh.groupRules(text, "DENY", "eng"), "dev/DENY", "'dev/"+test.deny+"'", 1))
+
 			u := mesh.user()
-			billing, wiki := mesh.greeted(u.get(mesh.url("eu", "billing", "/"))), mesh.greeted(u.get(mesh.url("eu", "wiki", "/")))
+			billing, wiki := mesh.expectSignedIn(u.get(mesh.url("eu", "billing", "/"))), mesh.expectSignedIn(u.get(mesh.url("eu", "wiki", "/")))
 			if billing.Allowed != test.billing || wiki.Allowed != test.wiki || billing.GroupsUnknown {
-				t.Errorf("billing %+v, wiki %+v", billing, wiki)
+				t.Errorf("identity at billing = %+v and at wiki = %+v, want allowed = %v and %v, with the groups known",
+					billing, wiki, test.billing, test.wiki)
 			}
 		})
 	}

@@ -9,13 +9,14 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-// The cookie of an application's host, put on the sign-in host, is worth no ticket to the other hosts, and no
-// portal.
-func TestAHostsSessionOpensNeitherTheSignInHostNorOthers(t *testing.T) {
+// A session cookie stolen from an application's host and replayed at the sign-in host must give access
+// neither to the portal nor to tickets for other hosts.
+func TestHostSessionCookieIsRejectedAtOtherHosts(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	u := mesh.user()
-	mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
+	mesh.expectSignedIn(u.signIn(mesh.url("eu", "billing", "/"), ana))
+
 	var stolen []*http.Cookie
 	at, err := url.Parse(mesh.url("eu", "billing", "/"))
 	if err != nil {
@@ -27,8 +28,9 @@ func TestAHostsSessionOpensNeitherTheSignInHostNorOthers(t *testing.T) {
 		}
 	}
 	if len(stolen) == 0 {
-		t.Fatal("no cookie to steal")
+		t.Fatal("the browser has no session cookie for billing, which the test needs")
 	}
+
 	thief := mesh.user()
 	for _, host := range []string{"auth", "wiki"} {
 		if at, err = url.Parse(mesh.url("eu", host, "/")); err != nil {
@@ -36,12 +38,14 @@ func TestAHostsSessionOpensNeitherTheSignInHostNorOthers(t *testing.T) {
 		}
 		thief.Client.Jar.SetCookies(at, stolen)
 	}
+
 	idp := strings.TrimPrefix(mesh.idps["dev"].server.URL, "https://")
 	for _, address := range []string{mesh.url("eu", "wiki", "/"), mesh.url("eu", "auth", "/.iapmesh/routes"),
 		mesh.url("us", "wiki", "/.iapmesh/sign_in?rd=/")} {
 		if page := thief.get(address); page.Request.URL.Host != idp &&
 			page.Header.Get("X-Iapmesh-Response") != "sign_in_choose" {
-			t.Errorf("%s led to %s (%d), not to a sign-in", address, page.Request.URL, page.StatusCode)
+			t.Errorf("with the stolen cookie, %s led to %s (status %d), want a sign-in page",
+				address, page.Request.URL, page.StatusCode)
 		}
 	}
 }

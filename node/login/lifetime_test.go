@@ -20,11 +20,11 @@ func (u *user) confirmLogin(page *http.Response) *http.Response {
 	u.mesh.t.Helper()
 	forms, err := dev.Forms(page)
 	if err != nil || len(forms) != 1 {
-		u.mesh.t.Fatalf("%d forms: %v", len(forms), err)
+		u.mesh.t.Fatalf("the confirmation page has %d forms (error %v), want 1", len(forms), err)
 	}
 
 	u.stopAt("/")
-	defer u.goOn()
+	defer u.followRedirects()
 	page, err = u.Submit(u.mesh.t.Context(), page, forms[0], nil)
 	if err != nil {
 		u.mesh.t.Fatal(err)
@@ -50,14 +50,14 @@ func TestCLILoginGetsItsFullLifetime(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			mesh := newTestMesh(t)
-			e, u := mesh.evil(), mesh.user()
+			e, u := mesh.startScriptedProvider(), mesh.user()
 			mesh.apply(strings.NewReplacer("regions:", "session: {max: 1h}\nregions:",
 				mesh.idps["dev"].server.URL, e.server.URL).Replace(mesh.yaml()))
 			if tc.refresh {
 				e.refreshToken = "r"
 			}
 			mesh.keepSignIn()
-			mesh.greeted(u.get(mesh.url("eu", "billing", "/")))
+			mesh.expectSignedIn(u.get(mesh.url("eu", "billing", "/")))
 			mesh.clock.Add(int64(tc.age / time.Second))
 			if tc.down {
 				e.server.Close()
@@ -66,11 +66,11 @@ func TestCLILoginGetsItsFullLifetime(t *testing.T) {
 			verifier := oauth2.GenerateVerifier()
 			path := commandLinePath(oauth2.S256ChallengeFromVerifier(verifier))
 			if tc.pasted {
-				path, _, _ = strings.Cut(path, "&") // only the challenge
+				path, _, _ = strings.Cut(path, "&") // keep only the challenge parameter
 			}
 			want := mesh.now().Add(tc.want).Truncate(time.Second)
 			page := u.get(mesh.url("eu", "auth", path+tc.query))
-			mesh.refused(page, http.StatusOK, want.UTC().Format("15:04"))
+			mesh.expectPage(page, http.StatusOK, want.UTC().Format("15:04"))
 
 			page = u.confirmLogin(page)
 			_, code, _ := strings.Cut(body(t, page), `<code id="copy">`)
@@ -90,14 +90,14 @@ func TestCLILoginGetsItsFullLifetime(t *testing.T) {
 func TestCLILoginKeepsStepUpAndEarlierSession(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
-	e, u := mesh.evil(), mesh.user()
+	e, u := mesh.startScriptedProvider(), mesh.user()
 	e.claims = func(c map[string]any) {
 		c["amr"] = []string{"pwd"}
 		if <-e.prompts == "login" {
 			c["amr"], c["acr"], c["auth_time"] = []string{"mfa"}, "phr", mesh.now().Unix()
 		}
 	}
-	e.answer = func(w http.ResponseWriter) bool { // refuses the probe for an outage
+	e.answer = func(w http.ResponseWriter) bool { // rejects the node's outage probe, which comes without an authorization request
 		if len(e.prompts) == 0 {
 			w.WriteHeader(http.StatusBadRequest)
 		}
@@ -106,34 +106,35 @@ func TestCLILoginKeepsStepUpAndEarlierSession(t *testing.T) {
 
 	address := mesh.url("eu", "auth", commandLinePath(oauth2.S256ChallengeFromVerifier("v")))
 	open := func(query string) string {
-		mesh.refused(u.get(address+query), http.StatusOK, "Sign in to the CLI?")
+		mesh.expectPage(u.get(address+query), http.StatusOK, "Sign in to the CLI?")
 		cookie, _ := u.Cookie(address, session.CookieName)
 		return cookie.Value
 	}
-	mesh.greeted(u.get(mesh.url("eu", "billing", "/")))
+
+	mesh.expectSignedIn(u.get(mesh.url("eu", "billing", "/")))
 	first := open("&" + identity.StepUpParameter + "=mfa")
 	mesh.clock.Add(10 * 60)
 	second := open("")
 	if second == first {
-		t.Error("an old step-up was reused")
+		t.Error("the session cookie is unchanged after 10 minutes, want a new step-up instead of the old one")
 	}
 
 	for _, token := range []string{first, second} {
 		s, err := session.NewVerifier(session.Config{Now: mesh.now}).Identify(mesh.views.Load(), token)
 		if err != nil || !s.Identity.HasMFA() || len(s.Identity.ACR) == 0 {
-			t.Errorf("session %+v: %v", s, err)
+			t.Errorf("session = %+v (error %v), want a valid session with MFA and an ACR", s, err)
 		}
 	}
 }
 
-func TestStaleConfirmationPageGivesNoShortLogin(t *testing.T) {
+func TestStaleCLIConfirmationPageIsRejected(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
-	mesh.evil()
+	mesh.startScriptedProvider()
 	u := mesh.user()
-	mesh.greeted(u.get(mesh.url("eu", "billing", "/")))
+	mesh.expectSignedIn(u.get(mesh.url("eu", "billing", "/")))
 	page := u.get(mesh.url("eu", "auth", commandLinePath(oauth2.S256ChallengeFromVerifier("v"))))
 
 	mesh.clock.Add(29 * 60)
-	mesh.refused(u.confirmLogin(page), http.StatusBadRequest, "open for too long")
+	mesh.expectPage(u.confirmLogin(page), http.StatusBadRequest, "open for too long")
 }

@@ -9,27 +9,27 @@ import (
 	"testing"
 )
 
-// lines is what was logged.
-type lines struct {
+// logBuffer collects log output. It is safe for concurrent use.
+type logBuffer struct {
 	mu   sync.Mutex
 	text bytes.Buffer
 }
 
-func (l *lines) Write(b []byte) (int, error) {
+func (l *logBuffer) Write(b []byte) (int, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.text.Write(b)
 }
 
-func (l *lines) String() string {
+func (l *logBuffer) String() string {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.text.String()
 }
 
-// Whoever is not signed in can ask for as much nonsense as they like: it fills no log, in which what matters
-// would drown.
-func TestStrangersFillNoLog(t *testing.T) {
+// Unauthenticated clients can send any number of invalid requests. These must not be logged, or they would
+// drown out the messages that matter.
+func TestInvalidUnauthenticatedRequestsAreNotLogged(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	for _, path := range []string{
@@ -39,11 +39,12 @@ func TestStrangersFillNoLog(t *testing.T) {
 	} {
 		for _, host := range []string{"auth", "billing"} {
 			if page := mesh.user().get(mesh.url("eu", host, path)); page.StatusCode == http.StatusInternalServerError {
-				t.Errorf("%s at %s: %d", path, host, page.StatusCode)
+				t.Errorf("GET %s at host %s: status = %d, want no internal server error", path, host, page.StatusCode)
 			}
 		}
 	}
+
 	if logged := mesh.regions["eu"].log.String(); logged != "" {
-		t.Errorf("%d lines, the first: %.300s", strings.Count(logged, "\n"), logged)
+		t.Errorf("the log has %d lines, want none; it begins: %.300s", strings.Count(logged, "\n"), logged)
 	}
 }

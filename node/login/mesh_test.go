@@ -50,28 +50,29 @@ const (
 	callbackPath = "/.iapmesh/callback"
 )
 
-// testMesh is a mesh of two regions whose proxies share one state, their identity providers, and a clock.
+// testMesh is an in-process mesh with one proxy in each of two regions. The proxies share one state, two
+// identity providers and an adjustable clock.
 type testMesh struct {
 	t            testing.TB
 	authority    *ca.Authority
-	idps         map[string]*provider // by name: dev, other
-	regions      map[string]*region   // eu, us
-	clock        atomic.Int64         // seconds ahead
+	idps         map[string]*provider // keyed by name: dev and other
+	regions      map[string]*region   // keyed by name: eu and us
+	clock        atomic.Int64         // seconds added to the current time
 	stopped      atomic.Pointer[time.Time]
-	leaderLostAt atomic.Pointer[time.Time] // nil: the age of the view is unknown
+	leaderLostAt atomic.Pointer[time.Time] // if nil, the age of the view is unknown
 	views        *views
 	contents     keyring.Contents
 	at           revision.Revision
 	config       *resource.Configuration
 	auditLog     *auditLog
 	failures     *failures
-	ended        *ended
+	leader       *fakeLeader
 
-	leanTokens bool // of the next provider; see idp.Config
+	leanTokens bool // applies to the next provider that is started; see idp.Config
 }
 
 type region struct {
-	log      *lines // at level info and above
+	log      *logBuffer // log output at level info and above
 	name     string
 	server   *httptest.Server
 	handler  http.Handler
@@ -89,7 +90,7 @@ type provider struct {
 	tokenStatus atomic.Int32 // if not 0, the token endpoint responds with this status
 }
 
-// views hold the newest view, as a state.Source does.
+// views holds the newest view, as a state.Source does.
 type views struct{ newest atomic.Pointer[state.View] }
 
 func (v *views) Load() *state.View { return v.newest.Load() }
@@ -102,7 +103,7 @@ func (v *views) WaitRevision(ctx context.Context, at revision.Revision) (*state.
 	return nil, ctx.Err()
 }
 
-// auditLog keeps records in memory, or fails as a full disk does.
+// auditLog keeps records in memory. While full is set, it fails like a full disk.
 type auditLog struct {
 	mu      sync.Mutex
 	records []audit.Record
@@ -125,30 +126,31 @@ func (t *auditLog) all() []audit.Record {
 	return append([]audit.Record(nil), t.records...)
 }
 
-// failures keeps what the pages of failed sign-ins are recorded as.
+// failures collects the audit records of failed sign-ins.
 type failures struct{ auditLog }
 
 func (f *failures) Record(_ netip.Addr, r *audit.Record) {
 	_ = f.auditLog.Record(context.Background(), r)
 }
 
-// ended revokes sessions in the mesh's state, as the leader does, unless there is none.
-type ended struct {
-	mesh     *testMesh
-	reports  http.Handler // nil: there is no leader for them
-	by       []string     // the providers that ended sessions
-	who      []signins.Who
-	noLeader atomic.Bool
-	kept     chan *iapmeshv1.SignIn           // where a Login runs
-	signIn   atomic.Pointer[iapmeshv1.SignIn] // the one that it renews
-	late     atomic.Int32                     // questions before the leader knows signIn
+// fakeLeader plays the leader: it stores and renews sign-ins and revokes sessions in the mesh's state. It
+// can also simulate an unavailable leader.
+type fakeLeader struct {
+	mesh             *testMesh
+	reports          http.Handler // handles requests from identity providers; if nil, they fail as if there were no leader
+	endedByProviders []string     // the providers that ended sessions
+	endedSessions    []signins.Who
+	noLeader         atomic.Bool
+	kept             chan *iapmeshv1.SignIn           // receives the sign-ins that a running Login delivers
+	signIn           atomic.Pointer[iapmeshv1.SignIn] // the sign-in that RenewSession renews; if nil, the leader is unavailable
+	late             atomic.Int32                     // number of renewals to reject before the leader knows about signIn
 
 	beforeRenewal func(context.Context) error // can delay or fail RenewSession; may be nil
-	undelivered   error                       // of RenewUndelivered; nil: signins.ErrOver
+	undelivered   error                       // the error that RenewUndelivered returns; defaults to signins.ErrOver
 	elsewhere     bool                        // the result of BelongElsewhere
 }
 
-func (e *ended) EndSession(_ context.Context, id, _, _ string) error {
+func (e *fakeLeader) EndSession(_ context.Context, id, _, _ string) error {
 	if e.noLeader.Load() {
 		return fault.New(fault.Unavailable, "no leader")
 	}
@@ -156,14 +158,14 @@ func (e *ended) EndSession(_ context.Context, id, _, _ string) error {
 	return nil
 }
 
-func (e *ended) KeepSignIn(_ context.Context, in *iapmeshv1.SignIn) error {
+func (e *fakeLeader) KeepSignIn(_ context.Context, in *iapmeshv1.SignIn) error {
 	e.kept <- in
 	return nil
 }
 
-func (e *ended) Users(context.Context, string, ...string) ([]string, error) { return nil, nil }
+func (e *fakeLeader) Users(context.Context, string, ...string) ([]string, error) { return nil, nil }
 
-func (e *ended) RenewSession(ctx context.Context, _, _, _ string) (*iapmeshv1.RenewSessionResponse, error) {
+func (e *fakeLeader) RenewSession(ctx context.Context, _, _, _ string) (*iapmeshv1.RenewSessionResponse, error) {
 	if e.beforeRenewal != nil {
 		if err := e.beforeRenewal(ctx); err != nil {
 			return nil, err
@@ -180,7 +182,7 @@ func (e *ended) RenewSession(ctx context.Context, _, _, _ string) (*iapmeshv1.Re
 		CheckedAt: state.Stamp(e.mesh.now()), NodeId: "eu"}, nil
 }
 
-func (e *ended) ServeProvider(ctx context.Context, req *iapmeshv1.ServeProviderRequest) (
+func (e *fakeLeader) ServeProvider(ctx context.Context, req *iapmeshv1.ServeProviderRequest) (
 	*iapmeshv1.ServeProviderResponse, error,
 ) {
 	if e.reports == nil {
@@ -199,10 +201,10 @@ func (e *ended) ServeProvider(ctx context.Context, req *iapmeshv1.ServeProviderR
 	return resp, nil
 }
 
-// EndSessions is what the leader does with a provider's report.
-func (e *ended) EndSessions(_ context.Context, provider string, who signins.Who, _ string) error {
-	e.by = append(e.by, provider)
-	e.who = append(e.who, who)
+// EndSessions records a provider's request to end sessions.
+func (e *fakeLeader) EndSessions(_ context.Context, provider string, who signins.Who, _ string) error {
+	e.endedByProviders = append(e.endedByProviders, provider)
+	e.endedSessions = append(e.endedSessions, who)
 	return nil
 }
 
@@ -219,11 +221,13 @@ func newTestMesh(t testing.TB) *testMesh {
 				keyring.RevokeSubject: {}},
 		},
 	}
-	mesh.ended = &ended{mesh: mesh, kept: make(chan *iapmeshv1.SignIn, 10)}
+
+	mesh.leader = &fakeLeader{mesh: mesh, kept: make(chan *iapmeshv1.SignIn, 10)}
 	var err error
 	if mesh.authority, err = ca.Open(t.TempDir()); err != nil {
 		t.Fatal(err)
 	}
+
 	members, keys := map[string][]byte{}, map[string]seal.SealingKey{}
 	for _, name := range []string{"eu", "us"} {
 		key, err := seal.GenerateSealingKey()
@@ -231,13 +235,14 @@ func newTestMesh(t testing.TB) *testMesh {
 			t.Fatal(err)
 		}
 		keys[name], members[name] = key, key.PublicKey()
-		r := &region{name: name, registry: prometheus.NewRegistry(), log: &lines{}}
+		r := &region{name: name, registry: prometheus.NewRegistry(), log: &logBuffer{}}
 		r.server = mesh.serve(http.HandlerFunc(func(rw http.ResponseWriter,
 			req *http.Request) {
 			r.handler.ServeHTTP(rw, req)
 		}))
 		mesh.regions[name] = r
 	}
+
 	for _, name := range []string{"dev", "other"} {
 		mesh.startProvider(name)
 	}
@@ -278,11 +283,12 @@ func (mesh *testMesh) startProvider(name string, users ...idp.User) {
 		}
 		(*handler.Load()).ServeHTTP(rw, r)
 	}))
+
 	began := time.Now()
 	config := idp.Config{
 		Issuer: p.server.URL, Users: users, ClientID: "iapmesh", ClientSecret: clientSecret,
 		LeanTokens: mesh.leanTokens,
-		// Its codes, which are good for a minute, do not run out on a busy machine.
+		// Freeze the provider's clock so that its one-minute authorization codes do not expire on a busy machine.
 		Now: func() time.Time { return began },
 	}
 	for name := range mesh.regions {
@@ -290,6 +296,7 @@ func (mesh *testMesh) startProvider(name string, users ...idp.User) {
 		config.PostLogoutRedirectURIs = append(config.PostLogoutRedirectURIs,
 			mesh.url(name, "auth", signOutPath+"/complete"))
 	}
+
 	var err error
 	if p.Provider, err = idp.New(config); err != nil {
 		mesh.t.Fatal(err)
@@ -350,12 +357,13 @@ func (mesh *testMesh) sealSecrets(members map[string][]byte) {
 	if err != nil {
 		mesh.t.Fatal(err)
 	}
+
 	handoff := make([]byte, 32)
 	_, _ = rand.Read(handoff)
 	mesh.contents.Groups[a.Name] = &a
 	for name, value := range map[string][]byte{
 		keyring.SecretHandoff:              handoff,
-		keyring.UserSecret("dev-client"):   []byte(clientSecret + "\n"), // as an editor leaves a file
+		keyring.UserSecret("dev-client"):   []byte(clientSecret + "\n"), // with a trailing newline, as an editor would save it
 		keyring.UserSecret("other-client"): []byte(clientSecret),
 		keyring.SecretSAML:                 samltest.Key(),
 	} {
@@ -367,7 +375,7 @@ func (mesh *testMesh) sealSecrets(members map[string][]byte) {
 	}
 }
 
-// commit changes the records in a copy, and publishes the next view.
+// commit applies change to a copy of the keyring contents and publishes the result as the next view.
 func (mesh *testMesh) commit(change func(c *keyring.Contents)) {
 	mesh.at.Index++
 	c := mesh.contents
@@ -376,6 +384,7 @@ func (mesh *testMesh) commit(change func(c *keyring.Contents)) {
 		keyring.RevokeSession: maps.Clone(c.Revocations[keyring.RevokeSession]),
 		keyring.RevokeSubject: maps.Clone(c.Revocations[keyring.RevokeSubject]),
 	}
+
 	change(&c)
 	mesh.contents = c
 	mesh.views.newest.Store(&state.View{Revision: mesh.at, Keyring: keyring.NewSnapshot(mesh.at, c), Config: mesh.config})
@@ -405,6 +414,7 @@ func (mesh *testMesh) join(r *region, secrets seal.Member, selector string) {
 	if err != nil {
 		mesh.t.Fatal(err)
 	}
+
 	node := &keyring.Node{
 		ID: r.name, Name: r.name, Region: r.name, Roles: []keyring.Role{keyring.RoleProxy}, RouteSelector: selector,
 		PublicKey: public, ProvisioningKey: "key-of-" + r.name, State: keyring.NodeActive,
@@ -413,11 +423,13 @@ func (mesh *testMesh) join(r *region, secrets seal.Member, selector string) {
 	if err != nil {
 		mesh.t.Fatal(err)
 	}
+
 	mesh.commit(func(c *keyring.Contents) {
 		c.Nodes[r.name] = node
 		record.Revision = mesh.at
 		c.SigningKeys[record.KID] = &record
 	})
+
 	dir := mesh.t.TempDir()
 	sealer, err := seal.Create(mesh.t.Context(), dir, []string{seal.KeyFileURL("disk.key")})
 	if err != nil {
@@ -431,7 +443,8 @@ func (mesh *testMesh) join(r *region, secrets seal.Member, selector string) {
 	if err := keys.Add(private, mesh.at); err != nil {
 		mesh.t.Fatal(err)
 	}
-	box, err := outbox.Open(outbox.Config{Leader: mesh.ended, Now: mesh.now})
+
+	box, err := outbox.Open(outbox.Config{Leader: mesh.leader, Now: mesh.now})
 	if err != nil {
 		mesh.t.Fatal(err)
 	}
@@ -439,26 +452,27 @@ func (mesh *testMesh) join(r *region, secrets seal.Member, selector string) {
 	r.minter, r.secrets = session.NewMinter(keys, mesh.now), secrets
 	r.login, err = login.New(login.Config{
 		Node: r.name, Region: r.name, Views: mesh.views, Minter: r.minter, Verifier: verifier, Secrets: secrets,
-		AuditLog: mesh.auditLog, Refusals: mesh.failures, Leader: mesh.ended, Outbox: box, Now: mesh.now,
+		AuditLog: mesh.auditLog, Refusals: mesh.failures, Leader: mesh.leader, Outbox: box, Now: mesh.now,
 		Registerer: r.registry, Logger: slog.New(slog.NewTextHandler(r.log, nil)),
 		RenewOpen: func(ctx context.Context, id, host string) (*iapmeshv1.RenewSessionResponse, error) {
-			return mesh.ended.RenewSession(ctx, id, host, "")
+			return mesh.leader.RenewSession(ctx, id, host, "")
 		},
 		RenewUndelivered: func(context.Context, *iapmeshv1.RenewSessionRequest) (*iapmeshv1.RenewSessionResponse, error) {
-			return nil, cmp.Or(mesh.ended.undelivered, signins.ErrOver)
+			return nil, cmp.Or(mesh.leader.undelivered, signins.ErrOver)
 		},
-		Grants: mesh.ended, Documents: mesh.user().Client, Age: mesh.viewAge,
+		Grants: mesh.leader, Documents: mesh.user().Client, Age: mesh.viewAge,
 	})
 	if err != nil {
 		mesh.t.Fatal(err)
 	}
+
 	r.outbox = box
 	r.login.Patient()
 	r.handler = mesh.application(r, verifier)
 }
 
-// application is what node/proxy is to login: it asks for a sign-in where there is no session, and otherwise
-// tells who is there.
+// application stands in for node/proxy and an upstream. It starts a sign-in if the request has no session,
+// and otherwise responds with the user's identity.
 func (mesh *testMesh) application(r *region, verifier *session.Verifier) http.Handler {
 	return http.HandlerFunc(func(rw http.ResponseWriter, req *http.Request) {
 		view := mesh.views.Load()
@@ -467,11 +481,13 @@ func (mesh *testMesh) application(r *region, verifier *session.Verifier) http.Ha
 			r.login.ServeHTTP(rw, req)
 			return
 		}
+
 		route := view.Config.Match(host, req.URL.Path)
 		if route == nil {
 			http.NotFound(rw, req)
 			return
 		}
+
 		s, err := verifier.Verify(view, route, session.ReadCookie(req))
 		if err == nil {
 			err = s.On(host)
@@ -480,25 +496,27 @@ func (mesh *testMesh) application(r *region, verifier *session.Verifier) http.Ha
 			r.login.Begin(rw, req, view, route)
 			return
 		}
+
 		decision := view.Config.Policy.Decide(&policy.Request{
 			Principal: s.Identity, Route: route.Name, Method: req.Method, Host: host, Path: req.URL.Path,
 			SourceIP: netip.MustParseAddr("127.0.0.1"), Region: r.name, Now: mesh.now(),
 		})
+
 		rw.Header().Set("Groups-Cause", s.Identity.GroupsCause)
-		_ = json.NewEncoder(rw).Encode(greeting{
+		_ = json.NewEncoder(rw).Encode(identityEcho{
 			s.Identity.Subject, s.Identity.Email, s.Identity.Groups, s.ID, s.MintingNode, req.URL.RequestURI(),
 			decision.Allow, s.Identity.GroupsUnknown, s.Identity.Claims,
 		})
 	})
 }
 
-// greeting is the application's answer.
-type greeting struct {
+// identityEcho is the test application's response, which describes the signed-in user.
+type identityEcho struct {
 	Subject, Email string
 	Groups         []string
 	Session, Node  string
 	URI            string
-	Allowed        bool // by policy; the answer comes in any case
+	Allowed        bool // the policy decision; the application responds even if it is false
 	GroupsUnknown  bool
 	Claims         map[string]string
 }
@@ -511,7 +529,8 @@ func (mesh *testMesh) now() time.Time {
 	return now.Add(time.Duration(mesh.clock.Load()) * time.Second)
 }
 
-// stopClock has time pass by clock alone. The development providers do not follow it.
+// stopClock freezes the mesh's time, so that it advances only through mesh.clock. The development identity
+// providers are not affected.
 func (mesh *testMesh) stopClock() {
 	now := time.Now()
 	mesh.stopped.Store(&now)
@@ -522,7 +541,7 @@ func (mesh *testMesh) port(region string) string {
 	return port
 }
 
-// address is url in the first region, parsed.
+// address returns the parsed URL of host and path in the eu region.
 func (mesh *testMesh) address(host, path string) *url.URL {
 	mesh.t.Helper()
 	u, err := url.Parse(mesh.url("eu", host, path))
@@ -542,6 +561,6 @@ func (mesh *testMesh) password(username string) string {
 			return u.Password
 		}
 	}
-	mesh.t.Fatalf("no user %s", username)
+	mesh.t.Fatalf("the provider dev has no user %s", username)
 	return ""
 }

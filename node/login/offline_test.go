@@ -23,8 +23,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// idleBrowser returns a request with a token of the proxy "us" that is bound to a secret. The request's renewal
-// cookie holds the secret "secret". The proxies lose the leader as the token is issued.
+// idleBrowser returns a request with a session token that the proxy "us" issued and bound to the secret
+// boundTo. The request's renewal cookie always holds the secret "secret". The proxies lose contact with the
+// leader as the token is issued.
 func (mesh *testMesh) idleBrowser(boundTo string) *http.Request {
 	mesh.t.Helper()
 	token, _, err := mesh.regions["us"].minter.Mint(mesh.views.Load(), session.Grant{ID: "S1", Host: "billing.localhost",
@@ -34,12 +35,12 @@ func (mesh *testMesh) idleBrowser(boundTo string) *http.Request {
 	}
 
 	mesh.loseLeader()
-	r := mesh.renewable()
+	r := mesh.requestWithRenewalCookie()
 	session.AddCookie(r, token)
 	return r
 }
 
-func (mesh *testMesh) resume(r *http.Request) *session.Renewal {
+func (mesh *testMesh) startRenewal(r *http.Request) *session.Renewal {
 	return mesh.regions["eu"].login.Renew(mesh.views.Load(), "billing.localhost", r, nil)
 }
 
@@ -64,7 +65,7 @@ func TestExpiredTokenIsRenewedWithoutLeader(t *testing.T) {
 		return func(mesh *testMesh) { mesh.apply(strings.NewReplacer(pairs...).Replace(mesh.yaml())) }
 	}
 	leader := func(err error) func(*testMesh) {
-		return func(mesh *testMesh) { mesh.ended.beforeRenewal = func(context.Context) error { return err } }
+		return func(mesh *testMesh) { mesh.leader.beforeRenewal = func(context.Context) error { return err } }
 	}
 	revoked := func(n *keyring.Node) { n.State = keyring.NodeRevoked }
 
@@ -99,8 +100,8 @@ func TestExpiredTokenIsRenewedWithoutLeader(t *testing.T) {
 			mesh.clock.Add(2 * 3600)
 			tc.change(mesh)
 
-			if _, _, err := mesh.resume(r).Wait(t.Context()); (err == nil) != tc.want {
-				t.Errorf("want a token: %t, got error %v", tc.want, err)
+			if _, _, err := mesh.startRenewal(r).Wait(t.Context()); (err == nil) != tc.want {
+				t.Errorf("renewal: got error %v, want success = %t", err, tc.want)
 			}
 		})
 	}
@@ -125,17 +126,17 @@ func TestQueuedSignInSurvivesSlowLeader(t *testing.T) {
 			}
 
 			mesh.clock.Add(2 * 3600)
-			mesh.ended.beforeRenewal = func(context.Context) error { return signins.ErrOver }
-			mesh.ended.undelivered = tc.answer
+			mesh.leader.beforeRenewal = func(context.Context) error { return signins.ErrOver }
+			mesh.leader.undelivered = tc.answer
 
-			if _, _, err := mesh.resume(r).Wait(t.Context()); (err == nil) != tc.want {
-				t.Errorf("want a token: %t, got error %v", tc.want, err)
+			if _, _, err := mesh.startRenewal(r).Wait(t.Context()); (err == nil) != tc.want {
+				t.Errorf("renewal: got error %v, want success = %t", err, tc.want)
 			}
 		})
 	}
 }
 
-func TestProxySignsNoConfirmationAfterItsOwnRevision(t *testing.T) {
+func TestMintCapsBindingRevisionAtProxyView(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	view := mesh.views.Load()
@@ -146,7 +147,7 @@ func TestProxySignsNoConfirmationAfterItsOwnRevision(t *testing.T) {
 		Identity: identity.Identity{Subject: "dev/ana"}, Binding: offline.Binding{Revision: future.Exact()}})
 
 	if err != nil || s.Binding.Revision != view.Revision.Exact() {
-		t.Errorf("session %+v, %v: want the revision %s", s, err, view.Revision)
+		t.Errorf("Mint = %+v, %v, want a session bound to the view's revision %s", s, err, view.Revision)
 	}
 }
 
@@ -157,18 +158,18 @@ func TestOfflineRenewalNeedsTokenAndSecret(t *testing.T) {
 	owner, guessed := mesh.idleBrowser("secret"), mesh.idleBrowser("unknown to the client")
 	mesh.clock.Add(2 * 3600)
 
-	n, w := mesh.resume(owner), httptest.NewRecorder()
+	n, w := mesh.startRenewal(owner), httptest.NewRecorder()
 	if _, _, err := n.Wait(t.Context()); err != nil {
 		t.Fatal(err)
 	}
 	n.WriteCookie(w, mesh.now())
 	if life := w.Result().Cookies()[0].MaxAge; life < 3*3600-1 || life > 3*3600 {
-		t.Errorf("the cookie lasts %d s, want the remaining three hours", life)
+		t.Errorf("cookie MaxAge = %d s, want the remaining three hours", life)
 	}
 
-	for name, r := range map[string]*http.Request{"token": guessed, "secret": mesh.renewable()} {
-		if _, _, err := mesh.resume(r).Wait(t.Context()); err == nil {
-			t.Errorf("the %s alone was enough", name)
+	for name, r := range map[string]*http.Request{"token": guessed, "secret": mesh.requestWithRenewalCookie()} {
+		if _, _, err := mesh.startRenewal(r).Wait(t.Context()); err == nil {
+			t.Errorf("offline renewal succeeded with only the %s, want an error", name)
 		}
 	}
 }
@@ -177,22 +178,22 @@ func TestHandOffBindsOnlyToTheRealRenewalKey(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	u, wiki := mesh.user(), mesh.url("eu", "wiki", "/")
-	g := mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
-	u.keep(mesh.url("eu", "auth", "/"), session.RenewalCookie, g.Session+".invented")
-	mesh.greeted(u.get(wiki))
+	g := mesh.expectSignedIn(u.signIn(mesh.url("eu", "billing", "/"), ana))
+	u.setCookie(mesh.url("eu", "auth", "/"), session.RenewalCookie, g.Session+".invented")
+	mesh.expectSignedIn(u.get(wiki))
 
 	token, _ := u.Cookie(wiki, session.CookieName)
 	s, err := session.Renewable(mesh.views.Load(), token.Value, mesh.now())
 	if err != nil || s.Binding != (offline.Binding{}) {
-		t.Errorf("session %+v, %v: want no binding", s, err)
+		t.Errorf("session after a hand-off with a forged renewal cookie = %+v (error %v), want no offline binding", s, err)
 	}
 }
 
-func TestStatementNeedsSignatureForEachHost(t *testing.T) {
+func TestOfflineStatementNeedsSignatureForEachHost(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	u := mesh.user()
-	mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
+	mesh.expectSignedIn(u.signIn(mesh.url("eu", "billing", "/"), ana))
 	term := offlinetest.Terminal{Browser: u.Browser}
 	if err := term.Login(t.Context(), mesh.url("eu", "auth", ""), ana, mesh.password(ana)); err != nil {
 		t.Fatal(err)
@@ -205,18 +206,18 @@ func TestStatementNeedsSignatureForEachHost(t *testing.T) {
 			offline.ParamSignature: {offline.Sign(key, "billing.localhost", secret)}}, new(login.HostToken))
 	}
 	if status := ask("billing", term.Session, term.Key); status != http.StatusOK {
-		t.Errorf("the CLI's own request: status %d", status)
+		t.Errorf("status of the CLI's own token request = %d, want 200", status)
 	}
 	for name, status := range map[string]int{"host": ask("wiki", term.Session, term.Key),
 		"session": ask("billing", "S2", term.Key), "key": ask("billing", term.Session, "invented")} {
 		if status != http.StatusServiceUnavailable {
-			t.Errorf("another %s: status %d", name, status)
+			t.Errorf("status of a token request with another %s = %d, want 503", name, status)
 		}
 	}
 
 	_, err := session.NewVerifier(session.Config{Now: mesh.now}).Identify(mesh.views.Load(), term.Statement)
 	if !errors.Is(err, session.ErrInvalid) {
-		t.Errorf("the statement as a session token: %v", err)
+		t.Errorf("Identify with the statement as a session token: got error %v, want ErrInvalid", err)
 	}
 }
 
@@ -226,7 +227,7 @@ func TestRenewalsStopWaitingForAbsentLeader(t *testing.T) {
 	mesh.stopClock()
 	r := mesh.idleBrowser("secret")
 	var timeout time.Duration
-	mesh.ended.beforeRenewal = func(ctx context.Context) error {
+	mesh.leader.beforeRenewal = func(ctx context.Context) error {
 		deadline, _ := ctx.Deadline()
 		timeout = time.Until(deadline)
 		return context.DeadlineExceeded
@@ -234,27 +235,28 @@ func TestRenewalsStopWaitingForAbsentLeader(t *testing.T) {
 
 	for _, limit := range []time.Duration{2 * time.Second, 250 * time.Millisecond} {
 		mesh.clock.Add(2 * 3600)
-		if _, _, err := mesh.resume(r).Wait(t.Context()); err != nil || timeout > limit {
-			t.Errorf("timeout %s, %v: want a token within %s", timeout, err, limit)
+		if _, _, err := mesh.startRenewal(r).Wait(t.Context()); err != nil || timeout > limit {
+			t.Errorf("the renewal waited up to %s for the leader and returned error %v, want a token within %s",
+				timeout, err, limit)
 		}
 	}
 }
 
-// renewTogether has many clients at one address renew, all before the leader's first answer. It returns how many
-// get a token.
+// renewTogether starts renewals for many clients at one address, all before the leader answers the first.
+// It returns the number of clients that get a token.
 func (mesh *testMesh) renewTogether(clients int, answer error) (renewed int) {
 	mesh.keepSignIn()
 	release := make(chan struct{})
-	mesh.ended.beforeRenewal = func(context.Context) error {
+	mesh.leader.beforeRenewal = func(context.Context) error {
 		<-release
 		return answer
 	}
 
 	var pending []*session.Renewal
 	for i := range clients {
-		r := mesh.renewable()
+		r := mesh.requestWithRenewalCookie()
 		r.Header.Set("Cookie", fmt.Sprintf("%s=user-%d.secret", session.RenewalCookie, i))
-		if n := mesh.resume(r); n != nil {
+		if n := mesh.startRenewal(r); n != nil {
 			pending = append(pending, n)
 		}
 	}
@@ -275,11 +277,11 @@ func TestFiveThousandUsersRenewFromOneAddress(t *testing.T) {
 	mesh := newTestMesh(t)
 	mesh.stopClock()
 	if renewed := mesh.renewTogether(5000, nil); renewed != 5000 {
-		t.Errorf("%d of 5000 users got a token", renewed)
+		t.Errorf("%d users got a token, want all 5000", renewed)
 	}
 }
 
-func TestBurstOfRefusedRenewalsThrottlesOnlyStrangers(t *testing.T) {
+func TestRejectedRenewalBurstThrottlesOnlyClientsWithoutToken(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	mesh.stopClock()
@@ -288,15 +290,15 @@ func TestBurstOfRefusedRenewalsThrottlesOnlyStrangers(t *testing.T) {
 	mesh.renewTogether(1000, signins.ErrOver)
 
 	mesh.clock.Add(30)
-	if mesh.resume(mesh.renewable()) != nil {
-		t.Error("a burst has exceeded the average rate of refusals")
+	if mesh.startRenewal(mesh.requestWithRenewalCookie()) != nil {
+		t.Error("a renewal without a token started 30s after the burst, want the address still throttled")
 	}
-	if mesh.resume(user) == nil {
-		t.Error("a user with evidence of a sign-in is throttled")
+	if mesh.startRenewal(user) == nil {
+		t.Error("a renewal with an expired but genuine token is throttled, want it started")
 	}
 
 	mesh.clock.Add(30)
-	if mesh.resume(mesh.renewable()) == nil {
-		t.Error("the address is still throttled")
+	if mesh.startRenewal(mesh.requestWithRenewalCookie()) == nil {
+		t.Error("the address is still throttled 60s after the burst, want renewals to start again")
 	}
 }

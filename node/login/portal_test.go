@@ -17,32 +17,35 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-func TestThePortalListsWhatTheUserMayOpen(t *testing.T) {
+func TestPortalListsApplicationsThatUserMayAccess(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	u := mesh.user()
-	page := u.get(mesh.url("us", "auth", "/")) // without a session: sign in, by which of the two?
-	page = u.get(mesh.chosen(page, "dev"))
+	page := u.get(mesh.url("us", "auth", "/")) // without a session, this shows the provider chooser
+	page = u.get(mesh.providerLink(page, "dev"))
 	page, err := u.submit(page, ana)
 	if err != nil {
 		t.Fatal(err)
 	}
-	mesh.refused(page, http.StatusOK, "You can access 2 applications")
-	want := []string{signOutPath, mesh.url("us", "billing", "/")} // db has a command
+
+	mesh.expectPage(page, http.StatusOK, "You can access 2 applications")
+	want := []string{signOutPath, mesh.url("us", "billing", "/")} // the TCP route db is listed with a command instead of a link
 	if got := links(t, page); !slices.Equal(got, want) {
-		t.Errorf("links %q, want %q: engineering may open billing, finance the wiki, nobody the rest", got, want)
+		t.Errorf("portal links = %q, want %q (only sign-out and billing)", got, want)
 	}
+
 	if again := u.get(mesh.url("us", "wiki", "/.iapmesh/routes")); again.Request.URL.String() != mesh.url("us",
 		"auth", "/.iapmesh/routes") {
-		t.Errorf("another host's portal is at %s", again.Request.URL)
+		t.Errorf("the portal path on another host led to %s, want the sign-in host's portal", again.Request.URL)
 	}
-	g := mesh.greeted(u.get(want[1]))
+
+	g := mesh.expectSignedIn(u.get(want[1]))
 	if g.Email != ana {
-		t.Errorf("greeted as %+v", g)
+		t.Errorf("identity at billing = %+v, want ana", g)
 	}
 }
 
-func TestThePortalSaysWhomToAskOnlyIfTheNameIsKnown(t *testing.T) {
+func TestPortalSearchShowsContactOnlyForExactName(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	mesh.apply(strings.NewReplacer(
@@ -59,9 +62,11 @@ upstreams: [{url: http://10.0.0.6:8080}]
 identity_providers: [other]
 allow: [{authenticated: true}]
 `)
+
 	u := mesh.user()
-	mesh.greeted(u.signIn(mesh.url("us", "billing", "/"), ana))
+	mesh.expectSignedIn(u.signIn(mesh.url("us", "billing", "/"), ana))
 	billing, wiki := mesh.url("us", "billing", "/"), "You do not have access to The Wiki"
+
 	for name, test := range map[string]struct {
 		asked  string
 		texts  []string
@@ -81,18 +86,18 @@ allow: [{authenticated: true}]
 	} {
 		page := u.get(mesh.url("us", "auth", "/.iapmesh/routes?q="+url.QueryEscape(test.asked)))
 		for _, text := range test.texts {
-			mesh.refused(page, http.StatusOK, text)
+			mesh.expectPage(page, http.StatusOK, text)
 		}
 		if strings.Contains(body(t, page), test.hidden) {
-			t.Errorf("%s: the page says %q", name, test.hidden)
+			t.Errorf("%s: the search page contains %q, want it hidden", name, test.hidden)
 		}
 		if got := links(t, page); test.link != "" && !slices.Contains(got, test.link) {
-			t.Errorf("%s: links %q, want %q", name, got, test.link)
+			t.Errorf("%s: links on the search page = %q, want them to include %q", name, got, test.link)
 		}
 	}
 }
 
-func TestPagesThatAreNotThere(t *testing.T) {
+func TestUnknownPathsAndBadRequestsGetErrorStatus(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	u := mesh.user()
@@ -101,7 +106,7 @@ func TestPagesThatAreNotThere(t *testing.T) {
 		status     int
 	}{
 		{"billing", "/.iapmesh/nothing", http.StatusNotFound},
-		{"billing", callbackPath, http.StatusNotFound}, // the redirect URI is the sign-in host's alone
+		{"billing", callbackPath, http.StatusNotFound}, // only the sign-in host serves the redirect URI
 		{"billing", "/.iapmesh/sign_out/complete", http.StatusNotFound},
 		{"auth", "/favicon.ico", http.StatusNotFound},
 		{"auth", handoffPath, http.StatusBadRequest},
@@ -109,9 +114,10 @@ func TestPagesThatAreNotThere(t *testing.T) {
 		{"auth", "/.iapmesh/sign_in?request=AAAA", http.StatusBadRequest},
 	} {
 		if page := u.get(mesh.url("eu", test.host, test.path)); page.StatusCode != test.status {
-			t.Errorf("%s%s answers %d, want %d", test.host, test.path, page.StatusCode, test.status)
+			t.Errorf("GET of host %s, path %s: status = %d, want %d", test.host, test.path, page.StatusCode, test.status)
 		}
 	}
+
 	r, err := http.NewRequestWithContext(t.Context(), http.MethodPost, mesh.url("eu", "auth", callbackPath), nil)
 	if err != nil {
 		t.Fatal(err)
@@ -122,12 +128,12 @@ func TestPagesThatAreNotThere(t *testing.T) {
 	}
 	_ = page.Body.Close()
 	if page.StatusCode != http.StatusMethodNotAllowed {
-		t.Errorf("a posted callback is answered %d", page.StatusCode)
+		t.Errorf("POST to the callback: status = %d, want 405", page.StatusCode)
 	}
 }
 
-// narrow makes a region's node speak for billing alone.
-func (mesh *testMesh) narrow(region string) {
+// restrictToBilling limits the region's proxy to the billing route with a route selector.
+func (mesh *testMesh) restrictToBilling(region string) {
 	mesh.commit(func(c *keyring.Contents) {
 		n := *c.Nodes[region]
 		n.RouteSelector = "billing"
@@ -135,7 +141,7 @@ func (mesh *testMesh) narrow(region string) {
 	})
 }
 
-func TestANodeOfFewRoutesOpensNoOthersByWayOfANodeOfAll(t *testing.T) {
+func TestRouteRestrictedProxyCannotEscalateThroughUnrestrictedProxy(t *testing.T) {
 	t.Parallel()
 	forged := func(mesh *testMesh) (string, *session.Session) {
 		token, s, err := mesh.regions["us"].minter.Mint(mesh.views.Load(),
@@ -148,66 +154,72 @@ func TestANodeOfFewRoutesOpensNoOthersByWayOfANodeOfAll(t *testing.T) {
 	t.Run("its session at the sign-in host", func(t *testing.T) {
 		t.Parallel()
 		mesh := newTestMesh(t)
-		mesh.narrow("us")
+		mesh.restrictToBilling("us")
 		token, s := forged(mesh)
 		u := mesh.user()
+
 		for _, host := range []string{"wiki", "billing"} {
-			u.keep(mesh.url("eu", "auth", "/"), session.CookieName, token)
+			u.setCookie(mesh.url("eu", "auth", "/"), session.CookieName, token)
 			page := u.get(mesh.url("eu", host, "/"))
 			if strings.Contains(body(t, page), s.ID) || page.StatusCode != http.StatusOK {
-				t.Errorf("%s took it, with %d", host, page.StatusCode)
+				t.Errorf("visit to %s with the restricted proxy's session returned status %d, want 200 with a sign-in page that does not use the session",
+					host, page.StatusCode)
 			}
 			if got := page.Request.URL.Host; got != "auth.localhost:"+mesh.port("eu") &&
 				"https://"+got != mesh.idps["dev"].server.URL {
-				t.Errorf("arrived at %s, want a sign-in", page.Request.URL)
+				t.Errorf("the visit ended at %s, want a sign-in page", page.Request.URL)
 			}
 		}
 	})
 	t.Run("its ticket", func(t *testing.T) {
 		t.Parallel()
 		mesh := newTestMesh(t)
-		mesh.narrow("us")
+		mesh.restrictToBilling("us")
 		u := mesh.user()
-		out, back := move(mesh, "eu", "us", "/.iapmesh/sign_in"), move(mesh, "us", "eu", handoffPath)
-		u.steer = func(to *url.URL) error { return errors.Join(out(to), back(to)) }
+		out, back := switchRegion(mesh, "eu", "us", "/.iapmesh/sign_in"), switchRegion(mesh, "us", "eu", handoffPath)
+		u.onRedirect = func(to *url.URL) error { return errors.Join(out(to), back(to)) }
+
 		page := u.signIn(mesh.url("eu", "billing", "/"), ana)
-		mesh.refused(page, http.StatusBadRequest, "cannot be completed")
-		if u.has("billing") {
-			t.Error("a ticket of a node that speaks for billing alone became a session of a node that speaks for all")
+		mesh.expectPage(page, http.StatusBadRequest, "cannot be completed")
+		if u.hasSessionCookie("billing") {
+			t.Error("the unrestricted proxy issued a session for a ticket from the billing-only proxy, want none")
 		}
 	})
 	t.Run("among nodes of the same routes", func(t *testing.T) {
 		t.Parallel()
 		mesh := newTestMesh(t)
-		mesh.narrow("us")
-		mesh.narrow("eu")
+		mesh.restrictToBilling("us")
+		mesh.restrictToBilling("eu")
 		u := mesh.user()
-		u.steer = move(mesh, "eu", "us", handoffPath)
-		mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
+		u.onRedirect = switchRegion(mesh, "eu", "us", handoffPath)
+		mesh.expectSignedIn(u.signIn(mesh.url("eu", "billing", "/"), ana))
 	})
 }
 
-func TestALoginNeedsSomethingToStandOn(t *testing.T) {
+func TestNewRejectsEmptyConfig(t *testing.T) {
 	t.Parallel()
 	if _, err := login.New(login.Config{}); !fault.Is(err, fault.Internal) {
-		t.Errorf("error %v", err)
+		t.Errorf("New with an empty Config: got error %v, want Internal", err)
 	}
 }
 
-func TestMetricsTellHowSignInsEnded(t *testing.T) {
+func TestMetricsCountSignInOutcomes(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	u := mesh.user()
-	mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
-	mesh.greeted(u.get(mesh.url("eu", "wiki", "/")))
+	mesh.expectSignedIn(u.signIn(mesh.url("eu", "billing", "/"), ana))
+	mesh.expectSignedIn(u.get(mesh.url("eu", "wiki", "/")))
+
 	mesh.idps["dev"].down.Store(true)
-	// Discovered anew.
+	// Changing the provider's settings forces a new discovery request, which fails.
 	mesh.apply(strings.Replace(mesh.yaml(), "scopes: [openid, email, profile, groups]", "scopes: [openid]", 1))
 	mesh.user().get(mesh.url("eu", "billing", "/"))
+
 	families, err := mesh.regions["eu"].registry.Gather()
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	got := map[string]float64{}
 	for _, f := range families {
 		for _, m := range f.GetMetric() {
@@ -218,6 +230,7 @@ func TestMetricsTellHowSignInsEnded(t *testing.T) {
 			got[name] = m.GetCounter().GetValue() + float64(m.GetHistogram().GetSampleCount())
 		}
 	}
+
 	if diff := cmp.Diff(map[string]float64{
 		"iapmesh_sign_ins_total dev ok": 1, "iapmesh_sign_ins_total dev reused": 1,
 		"iapmesh_sign_ins_total dev provider_unavailable": 1,
@@ -227,9 +240,9 @@ func TestMetricsTellHowSignInsEnded(t *testing.T) {
 	}
 }
 
-func TestPortalAsksTheRegionOfTheApplication(t *testing.T) {
+func TestPortalEvaluatesPolicyInApplicationRegion(t *testing.T) {
 	t.Parallel()
-	for region, listed := range map[string]bool{"eu": false, "us": true} { // of the application
+	for region, listed := range map[string]bool{"eu": false, "us": true} { // the key is the application's region
 		mesh := newTestMesh(t)
 		mesh.apply(strings.Replace(mesh.yaml(), "10.0.0.5:8080}", "10.0.0.5:8080, region: "+region+"}", 1) + `---
 kind: Policy
@@ -237,15 +250,16 @@ name: not-eu
 cedar: |
   @id("not-eu") forbid (principal, action, resource) when { context.session.region == Region::"eu" };
 `)
+
 		u, billing := mesh.user(), mesh.url("us", "billing", "/")
-		mesh.greeted(u.signIn(billing, ana))
+		mesh.expectSignedIn(u.signIn(billing, ana))
 		if got := links(t, u.get(mesh.url("us", "auth", "/"))); slices.Contains(got, billing) != listed {
-			t.Errorf("application in %s: links %q", region, got)
+			t.Errorf("with billing in region %s: portal links = %q, want billing listed = %v", region, got, listed)
 		}
 	}
 }
 
-func TestThePortalListsAnMCPServerForWhoMayCallSomeTools(t *testing.T) {
+func TestPortalListsMCPServerIfSomeToolsAreAllowed(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	server := func(name, rules string) string {
@@ -254,24 +268,29 @@ func TestThePortalListsAnMCPServerForWhoMayCallSomeTools(t *testing.T) {
 	}
 	mesh.apply(mesh.yaml() + server("payroll", "allow: [{groups: [dev/finance], tools: [search]}]") +
 		server("tickets", "allow: [{authenticated: true, methods: write, tools: [get_*]}]\ndeny: [{tools: [get_key]}]"))
+
 	u, tickets := mesh.user(), mesh.url("us", "tickets", "/")
-	mesh.greeted(u.signIn(mesh.url("us", "billing", "/"), ana))
+	mesh.expectSignedIn(u.signIn(mesh.url("us", "billing", "/"), ana))
+
 	page := u.get(mesh.url("us", "auth", "/"))
 	if text := body(t, page); !strings.Contains(text, "MCP servers") || !strings.Contains(text, tickets) ||
 		strings.Contains(text, "payroll") || slices.Contains(links(t, page), tickets) {
-		t.Errorf("want the address of tickets, without a link, and nothing of payroll: %s", text)
+		t.Errorf("want the portal to list the MCP server tickets by URL, without a link, and to omit payroll; page: %s",
+			text)
 	}
 }
 
-// The user has access, and the application says by itself that the node is cut off.
-func TestThePortalListsARouteForWhichTheViewIsTooOld(t *testing.T) {
+// The portal lists the route because the user has access. The route's own error page explains that the
+// node's view is stale.
+func TestPortalListsRouteDespiteStaleView(t *testing.T) {
 	t.Parallel()
-	mesh := newTestMesh(t) // whose nodes do not know the age of their view
+	mesh := newTestMesh(t) // its nodes do not know the age of their view, so it counts as stale
 	mesh.apply(mesh.yaml() + "---\nkind: Route\nname: payroll\nhosts: [payroll.localhost]\nidentity_providers: [dev]\n" +
 		"upstreams: [{url: http://10.0.0.6:8080}]\nallow: [{authenticated: true}]\nmax_staleness: 1m\non_stale: deny\n")
+
 	u := mesh.user()
-	mesh.greeted(u.signIn(mesh.url("us", "billing", "/"), ana))
+	mesh.expectSignedIn(u.signIn(mesh.url("us", "billing", "/"), ana))
 	if text := body(t, u.get(mesh.url("us", "auth", "/"))); !strings.Contains(text, "payroll") {
-		t.Error(text)
+		t.Errorf("the portal does not list payroll, want it listed; page: %s", text)
 	}
 }

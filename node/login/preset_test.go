@@ -6,15 +6,16 @@ import (
 	"testing"
 )
 
-// TestAPresetSaysWhatIsSpecial signs in at providers that send what their documentation says.
-func TestAPresetSaysWhatIsSpecial(t *testing.T) {
+// In each case, the fake provider sends the discovery document and claims that the real provider's
+// documentation describes.
+func TestPresetSetsScopesGroupsClaimAndSignOutURL(t *testing.T) {
 	t.Parallel()
 	for name, test := range map[string]struct {
 		preset    string
 		discovery map[string]any
 		claims    map[string]any
 		scope     string
-		signOut   string // where the browser is sent to sign out, after the provider's address
+		signOut   string // text that the sign-out redirect must contain; if empty, there must be no redirect
 	}{
 		"Okta's own server": {"okta", map[string]any{"scopes_supported": []string{"openid", "groups"}},
 			map[string]any{"groups": []string{"eng"}}, "openid email profile groups", ""},
@@ -32,7 +33,7 @@ func TestAPresetSaysWhatIsSpecial(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			mesh := newTestMesh(t)
-			e := mesh.evil()
+			e := mesh.startScriptedProvider()
 			e.discovery = func(d map[string]any) {
 				for key, value := range test.discovery {
 					d[key] = value
@@ -43,23 +44,26 @@ func TestAPresetSaysWhatIsSpecial(t *testing.T) {
 					c[key] = value
 				}
 			}
+
 			text := strings.Replace(mesh.yaml(), mesh.idps["dev"].server.URL, e.server.URL, 1)
 			text = strings.Replace(text, "  scopes: [openid, email, profile, groups]\n", "", 1)
 			text = strings.Replace(text, "name: dev\n", "name: dev\npreset: "+test.preset+"\n", 1)
 			mesh.apply(strings.Replace(text, "dev/engineering", "dev/eng", 1))
+
 			u, scope := mesh.user(), ""
-			u.steer = func(to *url.URL) error {
+			u.onRedirect = func(to *url.URL) error {
 				if to.Path == "/authorize" {
 					scope = to.Query().Get("scope")
 				}
 				return nil
 			}
-			if got := mesh.greeted(u.get(mesh.url("eu", "billing", "/"))); !got.Allowed || scope != test.scope {
-				t.Errorf("%+v, with scope %q", got, scope)
+			if got := mesh.expectSignedIn(u.get(mesh.url("eu", "billing", "/"))); !got.Allowed || scope != test.scope {
+				t.Errorf("identity = %+v with requested scope %q, want access allowed and scope %q", got, scope, test.scope)
 			}
-			to := next(u.signOut("billing"))
+
+			to := refreshTarget(u.signOut("billing"))
 			if want := test.signOut; want == "" && to != "" || !strings.Contains(to, want) {
-				t.Errorf("sign-out leads to %q", to)
+				t.Errorf("sign-out redirects to %q, want it to contain %q (no redirect if that is empty)", to, want)
 			}
 		})
 	}

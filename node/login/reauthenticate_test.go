@@ -13,13 +13,13 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-func TestARevokedUserMustAuthenticateAgain(t *testing.T) {
+func TestRevokedUserMustReauthenticate(t *testing.T) {
 	t.Parallel()
 	const day = 24 * time.Hour
 	for name, tc := range map[string]struct {
-		revoked time.Duration   // ago
-		times   []time.Duration // ago, of each answer's auth_time; 0: it has none
-		in      bool
+		revoked      time.Duration   // how long ago the user was revoked
+		times        []time.Duration // the age of auth_time in each successive ID token; 0 omits the claim
+		wantSignedIn bool
 	}{
 		"authenticated since":     {time.Hour, []time.Duration{time.Minute}, true},
 		"gives credentials":       {time.Hour, []time.Duration{day, time.Second}, true},
@@ -32,7 +32,7 @@ func TestARevokedUserMustAuthenticateAgain(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			mesh := newTestMesh(t)
-			e := mesh.evil()
+			e := mesh.startScriptedProvider()
 			e.claims = func(c map[string]any) {
 				if ago := tc.times[min(len(e.prompts), len(tc.times))-1]; ago != 0 {
 					c["auth_time"] = mesh.now().Add(-ago).Unix()
@@ -43,30 +43,32 @@ func TestARevokedUserMustAuthenticateAgain(t *testing.T) {
 				c.Revocations[keyring.RevokeSubject]["dev/1"] = &keyring.Revocation{Kind: keyring.RevokeSubject,
 					Value: "dev/1", At: at, ExpiresAt: at.Add(keyring.ReauthenticationPeriod), Revision: mesh.at}
 			})
+
 			page := mesh.user().get(mesh.url("eu", "billing", "/"))
 			switch {
-			case tc.in:
-				mesh.greeted(page)
+			case tc.wantSignedIn:
+				mesh.expectSignedIn(page)
 			case tc.times[1] == 0:
-				mesh.refused(page, http.StatusForbidden, "signing in again will not help")
+				mesh.expectPage(page, http.StatusForbidden, "signing in again will not help")
 			default:
-				mesh.refused(page, http.StatusForbidden, "Sign out at dev")
+				mesh.expectPage(page, http.StatusForbidden, "Sign out at dev")
 			}
+
 			var prompts []string
 			for len(e.prompts) > 0 {
 				prompts = append(prompts, <-e.prompts)
 			}
 			if want := []string{"", "login"}[:len(tc.times)]; !slices.Equal(prompts, want) {
-				t.Errorf("prompts %q, want %q", prompts, want)
+				t.Errorf("prompt values sent to the provider = %q, want %q", prompts, want)
 			}
 		})
 	}
 }
 
-func TestDexPresetKeepsTheCheckAfterARevocation(t *testing.T) {
+func TestDexPresetStillRequiresAuthTimeAfterRevocation(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
-	e := mesh.evil()
+	e := mesh.startScriptedProvider()
 	mesh.apply(strings.NewReplacer("name: dev\n", "name: dev\npreset: dex\n",
 		mesh.idps["dev"].server.URL, e.server.URL).Replace(mesh.yaml()))
 	mesh.commit(func(c *keyring.Contents) {
@@ -74,10 +76,10 @@ func TestDexPresetKeepsTheCheckAfterARevocation(t *testing.T) {
 			Value: "dev/1", At: mesh.now(), ExpiresAt: mesh.now().Add(keyring.ReauthenticationPeriod), Revision: mesh.at}
 	})
 
-	mesh.refused(mesh.user().get(mesh.url("eu", "billing", "/")), http.StatusForbidden, "auth_time")
+	mesh.expectPage(mesh.user().get(mesh.url("eu", "billing", "/")), http.StatusForbidden, "auth_time")
 }
 
-func TestARevokedUserOfSAMLNeedsALaterAuthnInstant(t *testing.T) {
+func TestRevokedSAMLUserNeedsLaterAuthnInstant(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	p := mesh.samlProvider("")
@@ -88,35 +90,37 @@ func TestARevokedUserOfSAMLNeedsALaterAuthnInstant(t *testing.T) {
 		})
 	}
 	hr := mesh.url("eu", "billing.shop", "/")
+
 	revoke(mesh.now().Add(-time.Hour))
 	u := mesh.user()
-	mesh.greeted(u.form(p.answer(u, hr), nil))
+	mesh.expectSignedIn(u.form(p.answer(u, hr), nil))
 
 	revoke(mesh.now().Add(time.Hour))
 	u = mesh.user()
-	page := u.form(p.answer(u, hr), nil) // the provider's form, which it shows again only for ForceAuthn
+	page := u.form(p.answer(u, hr), nil) // the provider shows its login form again only for a request with ForceAuthn
 	if text := body(t, page); page.Request.URL.Path != "/sso" || !strings.Contains(text, `type="password"`) {
-		t.Errorf("after an authentication before the revocation: %s: %s", page.Request.URL.Path, text)
+		t.Errorf("with an authentication older than the revocation, the browser ended at %s, want the password form at /sso; page: %s",
+			page.Request.URL.Path, text)
 	}
 }
 
 func TestBrowserReauthenticatesOnceAfterRefusedRefresh(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
-	e := mesh.evil() // sends no auth_time
+	e := mesh.startScriptedProvider() // this provider sends no auth_time
 	laptop, phone, billing := mesh.user(), mesh.user(), mesh.url("eu", "billing", "/")
 
 	visit := func(u *user, want ...string) offline.Cutoff {
 		t.Helper()
 		mesh.clock.Add(2 * 3600)
-		id := mesh.greeted(u.get(billing)).Session
+		id := mesh.expectSignedIn(u.get(billing)).Session
 
 		var prompts []string
 		for len(e.prompts) > 0 {
 			prompts = append(prompts, <-e.prompts)
 		}
 		if !slices.Equal(prompts, want) {
-			t.Fatalf("prompts %q, want %q", prompts, want)
+			t.Fatalf("prompt values sent to the provider = %q, want %q", prompts, want)
 		}
 		return offline.Refusal("dev", id, mesh.now())
 	}
@@ -131,13 +135,13 @@ func TestBrowserReauthenticatesOnceAfterRefusedRefresh(t *testing.T) {
 	refuse(first)
 	visit(phone, "")
 
-	// Abandoning the provider's page does not count.
+	// Abandoning the provider's login page does not count as reauthentication.
 	laptop.stopAt("/authorize")
 	laptop.get(billing)
-	laptop.goOn()
+	laptop.followRedirects()
 	reauthenticated := visit(laptop, "login")
 
-	refuse(second) // another host still had this sign-in
+	refuse(second) // a late refusal of an earlier sign-in, which another host was still using
 	visit(laptop, "")
 	visit(laptop, "")
 

@@ -16,9 +16,10 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// The requests of a browser share a new token for a minute, but never one that is to be renewed itself: tokens
-// may last a minute only, and a virtual machine may have been paused.
-func TestRequestsShareANewTokenWhileItIsNew(t *testing.T) {
+// A browser's requests share a renewed token for one minute, but never once that token is itself due for
+// renewal. That can happen because tokens may last only a minute, and a virtual machine may have been
+// paused.
+func TestRequestsShareRenewedTokenWhileFresh(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		life   string
@@ -36,9 +37,10 @@ func TestRequestsShareANewTokenWhileItIsNew(t *testing.T) {
 			mesh := newTestMesh(t)
 			mesh.stopClock()
 			mesh.apply(strings.Replace(mesh.yaml(), "regions:", "session: {token: "+tc.life+"}\nregions:", 1))
-			mesh.ended.signIn.Store(&iapmeshv1.SignIn{SignedInAt: state.Stamp(mesh.now()), Revision: state.RevisionProto(mesh.at),
+			mesh.leader.signIn.Store(&iapmeshv1.SignIn{SignedInAt: state.Stamp(mesh.now()), Revision: state.RevisionProto(mesh.at),
 				Identity: signins.IdentityProto(identity.Identity{Subject: "dev/ana"})})
-			r := mesh.renewable()
+
+			r := mesh.requestWithRenewalCookie()
 			renew := func() string {
 				t.Helper()
 				token, _, err := mesh.regions["eu"].login.Renew(mesh.views.Load(), "billing.localhost", r, nil).Wait(t.Context())
@@ -47,10 +49,11 @@ func TestRequestsShareANewTokenWhileItIsNew(t *testing.T) {
 				}
 				return token
 			}
+
 			first := renew()
 			mesh.clock.Add(int64(tc.after / time.Second))
 			if shared := renew() == first; shared != tc.shared {
-				t.Errorf("the same token: %v, want %v", shared, tc.shared)
+				t.Errorf("the second renewal returned the same token = %v, want %v", shared, tc.shared)
 			}
 		})
 	}
@@ -60,9 +63,9 @@ func TestTokenOfRevokedKeyIsNotSharedAgain(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	mesh.stopClock()
-	mesh.ended.signIn.Store(&iapmeshv1.SignIn{SignedInAt: state.Stamp(mesh.now()), Revision: state.RevisionProto(mesh.at),
+	mesh.leader.signIn.Store(&iapmeshv1.SignIn{SignedInAt: state.Stamp(mesh.now()), Revision: state.RevisionProto(mesh.at),
 		Identity: signins.IdentityProto(identity.Identity{Subject: "dev/ana"})})
-	first, s, err := mesh.resume(mesh.renewable()).Wait(t.Context())
+	first, s, err := mesh.startRenewal(mesh.requestWithRenewalCookie()).Wait(t.Context())
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -74,13 +77,13 @@ func TestTokenOfRevokedKeyIsNotSharedAgain(t *testing.T) {
 	})
 
 	// The proxy has no new key yet, so a new renewal must say "try again".
-	if token, _, err := mesh.resume(mesh.renewable()).Wait(t.Context()); token == first || !fault.Is(err, fault.Unavailable) {
+	if token, _, err := mesh.startRenewal(mesh.requestWithRenewalCookie()).Wait(t.Context()); token == first || !fault.Is(err, fault.Unavailable) {
 		t.Errorf("got the same token: %v, and the error %v; want a new renewal", token == first, err)
 	}
 }
 
-// renewable is a request of a browser that has a renewal cookie.
-func (mesh *testMesh) renewable() *http.Request {
+// requestWithRenewalCookie returns a browser request that has a renewal cookie and no session token.
+func (mesh *testMesh) requestWithRenewalCookie() *http.Request {
 	mesh.t.Helper()
 	r, err := http.NewRequestWithContext(mesh.t.Context(), http.MethodGet, mesh.url("eu", "billing", "/"), nil)
 	if err != nil {
@@ -90,14 +93,14 @@ func (mesh *testMesh) renewable() *http.Request {
 	return r
 }
 
-// Where no leader answers, who makes a request every few minutes stays signed in, until the provider has not
-// been asked for too long.
-func TestWithoutALeaderATokenGetsAShortSuccessor(t *testing.T) {
+// While the leader is unavailable, a user who makes a request every few minutes stays signed in, until the
+// last check with the identity provider is too old.
+func TestTokenIsExtendedBrieflyWithoutLeader(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
-		age     time.Duration // of a token that lasts an hour
+		age     time.Duration // the age of the token, which lasts an hour
 		offline string
-		more    time.Duration // that its successor lasts; 0: there is none
+		more    time.Duration // how much later the renewed token expires; 0 if there is no renewal
 	}{
 		"just past the middle":         {31 * time.Minute, "4h", 0},
 		"ten minutes before its end":   {50 * time.Minute, "4h", 5 * time.Minute},
@@ -109,26 +112,29 @@ func TestWithoutALeaderATokenGetsAShortSuccessor(t *testing.T) {
 			mesh := newTestMesh(t)
 			mesh.stopClock()
 			mesh.apply(strings.Replace(mesh.yaml(), "regions:", "session: {offline: "+tc.offline+"}\nregions:", 1))
+
 			eu := mesh.regions["eu"]
 			_, have, err := eu.minter.Mint(mesh.views.Load(), session.Grant{ID: "S1", Host: "billing.localhost",
 				Identity: identity.Identity{Subject: "dev/ana"}})
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			mesh.clock.Add(int64(tc.age / time.Second))
-			_, next, err := eu.login.Renew(mesh.views.Load(), "billing.localhost", mesh.renewable(), have).Wait(t.Context())
+			_, next, err := eu.login.Renew(mesh.views.Load(), "billing.localhost", mesh.requestWithRenewalCookie(), have).Wait(t.Context())
 			var more time.Duration
 			if err == nil {
 				more = next.Expires.Sub(have.Expires)
 			}
+
 			if more != tc.more {
-				t.Errorf("it lasts %s longer, want %s (%v)", more, tc.more, err)
+				t.Errorf("the renewed token expires %s later, want %s (renewal error: %v)", more, tc.more, err)
 			}
 		})
 	}
 }
 
-func TestRenewalThatOvertakesItsSignInKeepsTheSession(t *testing.T) {
+func TestRenewalSucceedsWhileSignInIsStillQueued(t *testing.T) {
 	t.Parallel()
 	for _, queued := range []bool{true, false} {
 		mesh := newTestMesh(t)
@@ -145,17 +151,18 @@ func TestRenewalThatOvertakesItsSignInKeepsTheSession(t *testing.T) {
 
 		// The leader is back, and does not know the sign-in.
 		mesh.clock.Add(55 * 60)
-		mesh.ended.signIn.Store(&iapmeshv1.SignIn{})
-		mesh.ended.late.Store(1)
-		_, _, err = eu.login.Renew(view, "billing.localhost", mesh.renewable(), have).Wait(t.Context())
+		mesh.leader.signIn.Store(&iapmeshv1.SignIn{})
+		mesh.leader.late.Store(1)
+		_, _, err = eu.login.Renew(view, "billing.localhost", mesh.requestWithRenewalCookie(), have).Wait(t.Context())
 
 		if renewed := err == nil; renewed != queued {
-			t.Errorf("sign-in queued: %t, but the renewal returns %v", queued, err)
+			t.Errorf("with the sign-in queued = %t, the renewal returned error %v; want success only if it is queued",
+				queued, err)
 		}
 	}
 }
 
-func TestWithoutALeaderAConnectionGetsNoTokenForItsBrowser(t *testing.T) {
+func TestConnectionOnlySessionExtendsWithoutBrowserToken(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	mesh.stopClock()
@@ -166,14 +173,16 @@ func TestWithoutALeaderAConnectionGetsNoTokenForItsBrowser(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	mesh.clock.Add(55 * 60)
-	token, next, err := eu.login.Renew(mesh.views.Load(), "billing.localhost", mesh.renewable(), have).Wait(t.Context())
+	token, next, err := eu.login.Renew(mesh.views.Load(), "billing.localhost", mesh.requestWithRenewalCookie(), have).Wait(t.Context())
 	if token != "" || !errors.Is(err, signins.ErrAskBrowser) || next == nil || !next.Expires.After(have.Expires) {
-		t.Errorf("token %q, session %+v, %v: want only a longer session", token, next, err)
+		t.Errorf("Renew = token %q, session %+v, error %v; want no token, a session that expires later, and ErrAskBrowser",
+			token, next, err)
 	}
 }
 
-func TestAnOpenCallGetsASessionButNoToken(t *testing.T) {
+func TestRenewOpenExtendsSessionWithoutIssuingToken(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	mesh.stopClock()
@@ -183,9 +192,10 @@ func TestAnOpenCallGetsASessionButNoToken(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	mesh.clock.Add(55 * 60) // and no leader answers
-	token, next, _ := eu.login.RenewOpen(mesh.views.Load(), "billing.localhost", mesh.renewable(), have).Wait(t.Context())
+
+	mesh.clock.Add(55 * 60) // the leader stays unavailable
+	token, next, _ := eu.login.RenewOpen(mesh.views.Load(), "billing.localhost", mesh.requestWithRenewalCookie(), have).Wait(t.Context())
 	if token != "" || next == nil || !next.Expires.After(have.Expires) {
-		t.Errorf("token %q, session %+v: want only a longer session", token, next)
+		t.Errorf("RenewOpen = token %q, session %+v; want no token and a session that expires later", token, next)
 	}
 }

@@ -11,27 +11,28 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-func TestMadeUpRenewalsAreLimited(t *testing.T) {
+func TestForgedRenewalsAreRateLimitedPerAddress(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
-	mesh.stopClock() // or a slow machine would stay within the rate
+	mesh.stopClock() // otherwise a slow machine could stay below the rate limit
+
 	for i := range 2000 {
 		form := url.Values{"session": {fmt.Sprintf("%032x", i)}, "secret": {"made-up"}}
 		if mesh.post("eu", "billing", login.PathToken, form, new(struct{})) != http.StatusTooManyRequests {
 			continue
 		}
 		if i < 100 {
-			t.Errorf("limited after %d renewals", i)
+			t.Errorf("rate limited after %d renewals, want at least 100 allowed", i)
 		}
 		return
 	}
-	t.Error("no renewal got 429")
+	t.Error("none of 2000 forged renewals got status 429, want a rate limit")
 }
 
-func TestMadeUpRenewalsOfASessionAreLimited(t *testing.T) {
+func TestForgedRenewalsAreRateLimitedPerSession(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
-	mesh.stopClock() // or a slow machine would stay within the rate
+	mesh.stopClock() // otherwise a slow machine could stay below the rate limit
 	eu, view := mesh.regions["eu"], mesh.views.Load()
 	renews := func(id string, secret int) bool {
 		_, have, err := eu.minter.Mint(view, session.Grant{ID: id, Host: "billing.localhost",
@@ -39,16 +40,17 @@ func TestMadeUpRenewalsOfASessionAreLimited(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		r := mesh.renewable()
+		r := mesh.requestWithRenewalCookie()
 		r.Header.Set("Cookie", fmt.Sprintf("%s=%s.%d", session.RenewalCookie, id, secret))
 		return eu.login.Renew(view, "billing.localhost", r, have) != nil
 	}
+
 	for i := 0; renews("S1", i); i++ {
 		if i == 2000 {
-			t.Fatal("no limit")
+			t.Fatal("2000 forged renewals of one session were all started, want a rate limit")
 		}
 	}
 	if !renews("S2", 0) {
-		t.Error("another session at the same address is not renewed")
+		t.Error("another session at the same address is throttled too, want it renewed")
 	}
 }

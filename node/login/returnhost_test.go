@@ -9,8 +9,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-// manyDomains gives applications domains of their own, each with a return host: billing.shop and wiki.docs,
-// the latter by a wildcard that covers the return host, too.
+// manyDomains moves the applications to domains of their own, each with a return host: billing.shop and
+// wiki.docs. The route for wiki.docs uses a wildcard that also matches its return host.
 func (mesh *testMesh) manyDomains() {
 	mesh.t.Helper()
 	mesh.oneDomain()
@@ -20,36 +20,39 @@ func (mesh *testMesh) manyDomains() {
 		"billing.localhost", "billing.shop.localhost").Replace(mesh.yaml()))
 }
 
-func TestASignInReturnsOverTheReturnHostOfTheDomain(t *testing.T) {
+func TestSignInReturnsThroughDomainReturnHost(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	mesh.manyDomains()
 	u := mesh.user()
-	if g := mesh.greeted(u.signIn(mesh.url("eu", "billing.shop", "/x?y=z"), ana)); g.URI != "/x?y=z" || g.Email != ana {
-		t.Errorf("greeted as %+v", g)
+	if g := mesh.expectSignedIn(u.signIn(mesh.url("eu", "billing.shop", "/x?y=z"), ana)); g.URI != "/x?y=z" || g.Email != ana {
+		t.Errorf("identity = %+v, want ana at /x?y=z", g)
 	}
+
 	want := []string{"auth.mesh" + callbackPath, "auth.shop" + handoffPath, "billing.shop" + handoffPath,
 		"billing.shop/x"}
 	if got := u.hostsAndPaths(len(want)); !slices.Equal(got, want) {
-		t.Errorf("the way back was %q, want %q", got, want)
+		t.Errorf("last redirects of the sign-in = %q, want %q", got, want)
 	}
-	if u.has("auth.shop") {
-		t.Error("the return host has a session: a sign-out would have to end it")
+
+	if u.hasSessionCookie("auth.shop") {
+		t.Error("the return host has a session cookie, want none, because sign-out would have to remove it")
 	}
 	for _, c := range u.Client.Jar.Cookies(mesh.address("billing.shop", handoffPath)) {
 		if strings.HasPrefix(c.Name, "__Secure-") {
-			t.Errorf("cookie %s is left", c.Name)
-		}
-	}
-	before := len(u.hops)
-	mesh.greeted(u.get(mesh.url("us", "wiki.docs", "/")))
-	for _, hop := range u.hops[before:] {
-		if !strings.Contains(hop, ".localhost") {
-			t.Errorf("asked the identity provider again: %q", hop)
+			t.Errorf("the domain cookie %s remains after the sign-in, want it deleted", c.Name)
 		}
 	}
 
-	mesh.refused(u.signOut("wiki.docs"), http.StatusOK, "ended in every region")
+	before := len(u.hops)
+	mesh.expectSignedIn(u.get(mesh.url("us", "wiki.docs", "/")))
+	for _, hop := range u.hops[before:] {
+		if !strings.Contains(hop, ".localhost") {
+			t.Errorf("signing in to a second domain was redirected to %q, want no visit to the identity provider", hop)
+		}
+	}
+
+	mesh.expectPage(u.signOut("wiki.docs"), http.StatusOK, "ended in every region")
 	mesh.idps["dev"].EndSessions()
 	for _, host := range []string{"billing.shop", "wiki.docs"} {
 		if page := u.get(mesh.url("eu", host, "/")); strings.Contains(page.Request.URL.Host, host) {
@@ -58,30 +61,30 @@ func TestASignInReturnsOverTheReturnHostOfTheDomain(t *testing.T) {
 	}
 }
 
-// TestAReturnHostPassesOnWhatTheSignInHostGaveIt changes the address under which the return host gets a
-// ticket, or opens it elsewhere.
-func TestAReturnHostPassesOnWhatTheSignInHostGaveIt(t *testing.T) {
+// Each case tampers with the URL that delivers a ticket to the return host, or opens it on another host.
+func TestReturnHostRejectsTamperedTicketURL(t *testing.T) {
 	t.Parallel()
 	part := func(address, name string) string {
 		_, value, _ := strings.Cut(address, name+"=")
 		value, _, _ = strings.Cut(value, "&")
 		return value
 	}
+
 	for name, spoil := range map[string]func(t *testing.T, mesh *testMesh, u *user, own, wiki string) string{
 		"no cookie for the domain": func(t *testing.T, _ *testMesh, _ *user, own, _ string) string {
-			return with(t, own, "binding", "")
+			return withParam(t, own, "binding", "")
 		},
 		"a changed cookie": func(t *testing.T, _ *testMesh, _ *user, own, _ string) string {
-			return with(t, own, "binding", flip(part(own, "binding"), 30))
+			return withParam(t, own, "binding", flip(part(own, "binding"), 30))
 		},
 		"the cookie of another domain": func(t *testing.T, _ *testMesh, _ *user, own, wiki string) string {
-			return with(t, own, "binding", part(wiki, "binding"))
+			return withParam(t, own, "binding", part(wiki, "binding"))
 		},
 		"the ticket of another host": func(t *testing.T, _ *testMesh, _ *user, own, wiki string) string {
-			return with(t, own, "ticket", part(wiki, "ticket"))
+			return withParam(t, own, "ticket", part(wiki, "ticket"))
 		},
 		"the ticket of another browser": func(t *testing.T, mesh *testMesh, _ *user, own, _ string) string {
-			return with(t, own, "ticket", part(mesh.user().ticketURL(mesh.url("eu", "billing.shop", "/"), mallory), "ticket"))
+			return withParam(t, own, "ticket", part(mesh.user().ticketURL(mesh.url("eu", "billing.shop", "/"), mallory), "ticket"))
 		},
 		"at another return host": func(_ *testing.T, _ *testMesh, _ *user, own, _ string) string {
 			return strings.Replace(own, "auth.shop", "auth.docs", 1)
@@ -110,23 +113,24 @@ func TestAReturnHostPassesOnWhatTheSignInHostGaveIt(t *testing.T) {
 			u := mesh.user()
 			own := u.ticketURL(mesh.url("eu", "billing.shop", "/"), ana)
 			if !strings.HasPrefix(own, mesh.url("eu", "auth.shop", handoffPath)) {
-				t.Fatalf("the ticket goes to %s", own)
+				t.Fatalf("ticket URL = %s, want the hand-off endpoint of the return host auth.shop", own)
 			}
+
 			page := u.get(spoil(t, mesh, u, own, u.ticketURL(mesh.url("eu", "wiki.docs", "/"), ana)))
-			mesh.refused(page, http.StatusBadRequest, "cannot be completed")
+			mesh.expectPage(page, http.StatusBadRequest, "cannot be completed")
 			if page.Request.URL.Query().Has("ticket") || page.Request.URL.Query().Has("binding") {
-				t.Errorf("a page is shown under %s", page.Request.URL)
+				t.Errorf("the error page is served at %s, want a URL without ticket or binding", page.Request.URL)
 			}
 			if _, has := u.Cookie(mesh.url("eu", "billing.shop", "/"), session.CookieName); has {
-				t.Error("a session was begun")
+				t.Error("the tampered ticket gave a session on billing.shop, want none")
 			}
 		})
 	}
 }
 
-// TestAReturnHostServesNothingElse asks for what the sign-in host or an application would serve: a script or
-// a page of others there could see tickets.
-func TestAReturnHostServesNothingElse(t *testing.T) {
+// A return host must serve neither application content nor the sign-in host's pages, because a third-party
+// script or page on that host could read tickets.
+func TestReturnHostServesOnlyHandoffs(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	mesh.manyDomains()
@@ -141,14 +145,16 @@ func TestAReturnHostServesNothingElse(t *testing.T) {
 		for _, host := range []string{"auth.shop", "auth.docs"} {
 			if page := mesh.user().get(mesh.url("eu", host, path)); page.StatusCode != status ||
 				page.Request.URL.Host != mesh.address(host, "").Host {
-				t.Errorf("%s%s: %d at %s, want %d there", host, path, page.StatusCode, page.Request.URL, status)
+				t.Errorf("GET of host %s, path %s: status %d at %s, want %d on the same host",
+					host, path, page.StatusCode, page.Request.URL, status)
 			}
 		}
 	}
+
 	u := mesh.user()
 	u.stopAt("/.iapmesh/routes")
 	if to := u.get(mesh.url("eu", "auth.shop", "/")).Header.Get("Location"); to !=
 		mesh.url("eu", "auth.mesh", "/.iapmesh/routes") {
-		t.Errorf("its first page leads to %q", to)
+		t.Errorf("the return host's root redirects to %q, want the portal", to)
 	}
 }

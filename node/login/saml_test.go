@@ -32,13 +32,13 @@ import (
 
 const samlPassword = "correct horse"
 
-// samlProvider is a SAML identity provider, to which route hr leads.
+// samlProvider is a SAML identity provider for the route hr.
 type samlProvider struct {
 	mesh   *testMesh
 	server *httptest.Server
 	*samlidp.Server
-	fetched   atomic.Int64 // how often its metadata was asked for
-	onlyForms atomic.Bool  // it takes no requests in an address
+	fetched   atomic.Int64 // number of requests for its metadata
+	onlyForms atomic.Bool  // its metadata offers only the HTTP-POST binding, not HTTP-Redirect
 }
 
 func (mesh *testMesh) samlProvider(more string) *samlProvider {
@@ -58,6 +58,7 @@ func (mesh *testMesh) samlProvider(more string) *samlProvider {
 		}
 		_, _ = io.WriteString(rw, text)
 	}))
+
 	at, err := url.Parse(p.server.URL)
 	if err != nil {
 		mesh.t.Fatal(err)
@@ -68,6 +69,7 @@ func (mesh *testMesh) samlProvider(more string) *samlProvider {
 	if err != nil {
 		mesh.t.Fatal(err)
 	}
+
 	hash, err := bcrypt.GenerateFromPassword([]byte(samlPassword), bcrypt.MinCost)
 	if err != nil {
 		mesh.t.Fatal(err)
@@ -76,6 +78,7 @@ func (mesh *testMesh) samlProvider(more string) *samlProvider {
 		CommonName: "Ana", Groups: []string{"hr"}}); err != nil {
 		mesh.t.Fatal(err)
 	}
+
 	mesh.apply(mesh.yaml() + `
 ---
 kind: IdentityProvider
@@ -97,7 +100,8 @@ allow: [{groups: [corp/hr]}]
 	return p
 }
 
-// register gives the provider our metadata, as an administrator does, with these texts replaced.
+// register uploads the mesh's SAML metadata to the provider, as an administrator would. replace holds pairs
+// of old and new text to change in the metadata.
 func (p *samlProvider) register(replace ...string) {
 	p.mesh.t.Helper()
 	metadata := p.mesh.user().get(p.mesh.url("eu", "auth", "/.iapmesh/saml"))
@@ -106,17 +110,18 @@ func (p *samlProvider) register(replace ...string) {
 	w := httptest.NewRecorder()
 	p.ServeHTTP(w, r)
 	if w.Code != http.StatusNoContent {
-		p.mesh.t.Fatalf("the provider takes our metadata with %d: %s\n%s", w.Code, w.Body, body(p.mesh.t, metadata))
+		p.mesh.t.Fatalf("registering the mesh's metadata: status = %d, want 204; response: %s\nmetadata: %s",
+			w.Code, w.Body, body(p.mesh.t, metadata))
 	}
 }
 
-// form sends the only form of a page, as its script or the user would.
+// form submits the only form on a page, as the page's script or the user would.
 func (u *user) form(page *http.Response, fields map[string]string) *http.Response {
 	u.mesh.t.Helper()
 	forms, err := dev.Forms(page)
 	if err != nil || len(forms) != 1 {
-		u.mesh.t.Fatalf("%s answers %d with %d forms: %v: %s", page.Request.URL, page.StatusCode, len(forms), err,
-			body(u.mesh.t, page))
+		u.mesh.t.Fatalf("page %s (status %d) has %d forms (error %v), want 1: %s",
+			page.Request.URL, page.StatusCode, len(forms), err, body(u.mesh.t, page))
 	}
 	next, err := u.Submit(u.mesh.t.Context(), page, forms[0], fields)
 	if err != nil {
@@ -125,33 +130,35 @@ func (u *user) form(page *http.Response, fields map[string]string) *http.Respons
 	return next
 }
 
-// answer signs the user in at the provider, and goes to an address. It returns the provider's page with its
-// answer, which a script would send. (The provider's own form of sign-in forgets the signature of a request.)
+// answer signs the user in at the provider and then visits address. It returns the provider's page with the
+// SAML response form, which a script would submit. The user signs in first because the provider's login
+// form drops the signature of a request.
 func (p *samlProvider) answer(u *user, address string) *http.Response {
 	p.mesh.t.Helper()
 	u.form(u.get(p.server.URL+"/login"), map[string]string{"user": "ana", "password": samlPassword})
 	return u.get(address)
 }
 
-func TestAUserSignsInWithSAML(t *testing.T) {
+func TestUserSignsInWithSAML(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	p := mesh.samlProvider("")
 	u := mesh.user()
 	hr := mesh.url("eu", "billing.shop", "/people?q=a")
-	g := mesh.greeted(u.form(p.answer(u, hr), nil))
+
+	g := mesh.expectSignedIn(u.form(p.answer(u, hr), nil))
 	if g.URI != "/people?q=a" || g.Email != ana || g.Subject != "corp/"+ana || !g.Allowed {
-		t.Errorf("greeted as %+v", g)
+		t.Errorf("identity = %+v, want ana from corp, allowed, at /people?q=a", g)
 	}
-	if again := mesh.greeted(u.get(mesh.url("us", "billing.shop", "/"))); again.Session != g.Session {
+	if again := mesh.expectSignedIn(u.get(mesh.url("us", "billing.shop", "/"))); again.Session != g.Session {
 		t.Errorf("session %s in the other region, want %s", again.Session, g.Session)
 	}
 	if _, has := u.Cookie(mesh.url("eu", "auth", "/"), session.CookieName); !has {
-		t.Error("no session on the sign-in host")
+		t.Error("the sign-in host has no session cookie after the sign-in, want one")
 	}
 }
 
-// providerKey is that of every provider here.
+// providerKey returns the key and certificate that all SAML providers in these tests share.
 func providerKey(t testing.TB) (*rsa.PrivateKey, *x509.Certificate) {
 	t.Helper()
 	pair, err := tls.X509KeyPair(otherKey(), otherKey())
@@ -169,26 +176,28 @@ var otherKey = sync.OnceValue(func() []byte {
 	return key
 })
 
-func TestASAMLAnswerCountsOnceInTheBrowserThatAskedForIt(t *testing.T) {
+func TestSAMLResponseIsSingleUseAndBoundToBrowser(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	p := mesh.samlProvider("")
 	u, hr := mesh.user(), mesh.url("eu", "billing.shop", "/")
 	answer := p.answer(u, hr)
+
 	thief := mesh.user()
-	mesh.refused(thief.form(answer, nil), http.StatusBadRequest, "started in another browser")
-	thief.get(hr) // an attempt of its own
-	mesh.refused(thief.form(answer, nil), http.StatusBadRequest, "started in another browser")
+	mesh.expectPage(thief.form(answer, nil), http.StatusBadRequest, "started in another browser")
+	thief.get(hr) // gives the thief a sign-in attempt of their own
+	mesh.expectPage(thief.form(answer, nil), http.StatusBadRequest, "started in another browser")
 	if _, has := thief.Cookie(mesh.url("eu", "auth", "/"), session.CookieName); has {
-		t.Error("another browser got a session")
+		t.Error("another browser got a session from the SAML response, want none")
 	}
-	mesh.greeted(u.form(answer, nil))
-	u.keep(hr, session.CookieName, "")
-	u.keep(mesh.url("eu", "auth", "/"), session.CookieName, "")
-	mesh.refused(u.form(answer, nil), http.StatusBadRequest, "already used")
+
+	mesh.expectSignedIn(u.form(answer, nil))
+	u.setCookie(hr, session.CookieName, "")
+	u.setCookie(mesh.url("eu", "auth", "/"), session.CookieName, "")
+	mesh.expectPage(u.form(answer, nil), http.StatusBadRequest, "already used")
 }
 
-func TestASignInBegunAtTheSAMLProviderBeginsAgainHere(t *testing.T) {
+func TestIdPInitiatedSAMLSignInRestartsAtMesh(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	p := mesh.samlProvider("")
@@ -202,18 +211,20 @@ func TestASignInBegunAtTheSAMLProviderBeginsAgainHere(t *testing.T) {
 			ServiceProviderID: "https://auth.localhost/.iapmesh/saml"}); err != nil {
 			t.Fatal(err)
 		}
+
 		u := mesh.user()
 		asked := u.form(p.answer(u, p.server.URL+"/login/mesh"), nil)
 		if _, has := u.Cookie(mesh.url("eu", "auth", "/"), session.CookieName); has {
-			t.Errorf("%s: an answer that nobody asked for signs in", name)
+			t.Errorf("%s: an unsolicited SAML response gave a session, want none", name)
 		}
 		if page := u.form(asked, nil); page.StatusCode != http.StatusOK || page.Request.URL.String() != test.want {
-			t.Errorf("%s: arrived at %s (%d), want %s", name, page.Request.URL, page.StatusCode, test.want)
+			t.Errorf("%s: the sign-in ended at %s with status %d, want %s with 200",
+				name, page.Request.URL, page.StatusCode, test.want)
 		}
 	}
 }
 
-func TestAnAnswerThatTookTooLongAsksAgain(t *testing.T) {
+func TestLateSAMLResponseRestartsSignIn(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	p := mesh.samlProvider("")
@@ -221,93 +232,103 @@ func TestAnAnswerThatTookTooLongAsksAgain(t *testing.T) {
 	answer := p.answer(u, mesh.url("eu", "billing.shop", "/"))
 	mesh.clock.Add(601)
 	if page := u.form(answer, nil); !strings.HasPrefix(page.Request.URL.String(), p.server.URL+"/sso?") {
-		t.Errorf("arrived at %s, want the provider again", page.Request.URL)
+		t.Errorf("the late response led to %s, want the provider's /sso again", page.Request.URL)
 	}
 }
 
-func TestSigningOutSignsOutAtTheSAMLProviderToo(t *testing.T) {
+func TestSignOutAlsoSignsOutAtSAMLProvider(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	p := mesh.samlProvider("")
 	u := mesh.user()
-	mesh.greeted(u.form(p.answer(u, mesh.url("eu", "billing.shop", "/")), nil))
+	mesh.expectSignedIn(u.form(p.answer(u, mesh.url("eu", "billing.shop", "/")), nil))
+
 	page := u.signOut("billing.shop")
-	mesh.refused(page, http.StatusOK, "will now be signed out of corp, too")
-	mesh.refused(u.get(next(page)), http.StatusOK, "You are signed out of corp, too")
+	mesh.expectPage(page, http.StatusOK, "will now be signed out of corp, too")
+	mesh.expectPage(u.get(refreshTarget(page)), http.StatusOK, "You are signed out of corp, too")
 	if sessions, err := p.Store.List("/sessions/"); err != nil || len(sessions) != 0 {
-		t.Errorf("sessions at the provider: %v, %v", sessions, err)
+		t.Errorf("sessions at the provider after sign-out = %v (error %v), want none", sessions, err)
 	}
 }
 
-func TestAnotherAccountMeansAnotherSignInThere(t *testing.T) {
+func TestSwitchingSAMLAccountSetsForceAuthn(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	p := mesh.samlProvider("")
 	u := mesh.user()
-	mesh.greeted(u.form(p.answer(u, mesh.url("eu", "billing.shop", "/")), nil))
+	mesh.expectSignedIn(u.form(p.answer(u, mesh.url("eu", "billing.shop", "/")), nil))
+
 	u.stopAt("/sso")
 	asked, err := u.get(mesh.url("eu", "billing.shop", "/.iapmesh/sign_in?account=other")).Location()
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	request, err := base64.StdEncoding.DecodeString(asked.Query().Get("SAMLRequest"))
 	if err != nil {
 		t.Fatal(err)
 	}
 	if text, err := io.ReadAll(flate.NewReader(bytes.NewReader(request))); err != nil ||
 		!strings.Contains(string(text), `ForceAuthn="true"`) {
-		t.Errorf("the provider is asked by %s: %v", text, err)
+		t.Errorf("AuthnRequest = %s (error %v), want ForceAuthn=\"true\"", text, err)
 	}
 }
 
-func TestASAMLProviderMayChangeItsKey(t *testing.T) {
+func TestSAMLProviderKeyRotationIsPickedUpAfterOneMinute(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	p := mesh.samlProvider("")
 	hr := mesh.url("eu", "billing.shop", "/")
 	u := mesh.user()
-	mesh.greeted(u.form(p.answer(u, hr), nil))
+	mesh.expectSignedIn(u.form(p.answer(u, hr), nil))
+
 	pair, err := tls.X509KeyPair(samltest.Key(), samltest.Key())
 	if err != nil {
 		t.Fatal(err)
 	}
 	p.IDP.Signer, p.IDP.Certificate = pair.PrivateKey.(*rsa.PrivateKey), pair.Leaf
+
 	before := p.fetched.Load()
 	for range 3 {
 		u = mesh.user()
-		mesh.refused(u.form(p.answer(u, hr), nil), http.StatusForbidden, "sent an invalid response")
+		mesh.expectPage(u.form(p.answer(u, hr), nil), http.StatusForbidden, "sent an invalid response")
 	}
 	if n := p.fetched.Load(); n != before {
-		t.Errorf("the metadata was read %d times within a minute", n-before)
+		t.Errorf("the metadata was fetched again %d times within a minute, want 0", n-before)
 	}
+
 	mesh.clock.Add(61)
 	u = mesh.user()
-	mesh.greeted(u.form(p.answer(u, hr), nil))
+	mesh.expectSignedIn(u.form(p.answer(u, hr), nil))
 }
 
-func TestAProviderThatTakesOnlyForms(t *testing.T) {
+func TestSAMLSignInWorksWithPOSTBindingOnly(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	p := mesh.samlProvider("")
 	p.onlyForms.Store(true)
 	hr := mesh.url("eu", "billing.shop", "/")
 	u := mesh.user()
+
 	ask := p.answer(u, hr)
 	if policy := ask.Header.Get("Content-Security-Policy"); !strings.Contains(policy, "form-action https:;") {
-		t.Errorf("policy %q: a browser would not send the form", policy)
+		t.Errorf("Content-Security-Policy = %q, want form-action https: so that browsers submit the form", policy)
 	}
-	first := mesh.greeted(u.form(u.form(ask, nil), nil))
+	first := mesh.expectSignedIn(u.form(u.form(ask, nil), nil))
 
-	// With another account, the session of the first one ends, though its cookie does not come with the answer.
+	// Switching accounts ends the first session, although the browser does not send its cookie with the SAML
+	// response.
 	page := u.form(u.get(mesh.url("eu", "billing.shop", "/.iapmesh/sign_in?account=other")), nil)
 	page = u.form(page, map[string]string{"user": "ana", "password": samlPassword})
-	if second := mesh.greeted(u.form(page, nil)); second.Session == first.Session ||
+	if second := mesh.expectSignedIn(u.form(page, nil)); second.Session == first.Session ||
 		mesh.views.Load().Keyring.Revocations[keyring.RevokeSession][first.Session] == nil {
-		t.Errorf("session %s after %s, which was not ended", second.Session, first.Session)
+		t.Errorf("session after switching accounts = %s, want a new one, and the first session %s revoked",
+			second.Session, first.Session)
 	}
 }
 
-// leaderListens lets the leader take the provider's requests to sign users out.
+// leaderListens makes the fake leader handle the provider's logout requests, and starts delivering sign-ins
+// to it.
 func (p *samlProvider) leaderListens() {
 	p.leaderReturns()
 	go func() { _ = p.mesh.regions["eu"].login.Run(p.mesh.t.Context()) }()
@@ -316,72 +337,81 @@ func (p *samlProvider) leaderListens() {
 func (p *samlProvider) leaderReturns() {
 	mesh, mux := p.mesh, http.NewServeMux()
 	login.NewReports(login.ReportsConfig{Refresher: login.NewRefresher(mesh.regions["eu"].secrets, slog.Default(), mesh.now),
-		Views: mesh.views, SignIns: mesh.ended, Logger: slog.Default(), Now: mesh.now}).Handle(mux)
-	mesh.ended.reports = mux
+		Views: mesh.views, SignIns: mesh.leader, Logger: slog.Default(), Now: mesh.now}).Handle(mux)
+	mesh.leader.reports = mux
 }
 
-func TestASignOutAtTheSAMLProviderEndsTheSession(t *testing.T) {
+func TestSAMLLogoutRequestEndsSession(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	p := mesh.samlProvider("")
 	p.leaderListens()
 	u := mesh.user()
-	mesh.greeted(u.form(p.answer(u, mesh.url("eu", "billing.shop", "/")), nil))
-	kept := <-mesh.ended.kept
+	mesh.expectSignedIn(u.form(p.answer(u, mesh.url("eu", "billing.shop", "/")), nil))
+	kept := <-mesh.leader.kept
+
 	var request string
-	u.steer = func(to *url.URL) error {
+	u.onRedirect = func(to *url.URL) error {
 		if to.Query().Has("SAMLRequest") && to.Path == "/.iapmesh/saml/sign_out" {
 			request = to.String()
 		}
 		return nil
 	}
+
 	page := u.get(p.server.URL + "/logout")
 	if page.StatusCode != http.StatusOK || !strings.HasPrefix(page.Request.URL.String(), p.server.URL) {
-		t.Errorf("arrived at %s (%d): %s", page.Request.URL, page.StatusCode, body(t, page))
+		t.Errorf("the logout ended at %s with status %d, want 200 at the provider; page: %s",
+			page.Request.URL, page.StatusCode, body(t, page))
 	}
-	who := mesh.ended.who
-	if len(who) != 1 || mesh.ended.by[0] != "corp" || who[0].Subject != "corp/"+ana || who[0].Session == "" ||
+
+	who := mesh.leader.endedSessions
+	if len(who) != 1 || mesh.leader.endedByProviders[0] != "corp" || who[0].Subject != "corp/"+ana || who[0].Session == "" ||
 		who[0].Session != kept.ProviderSession {
-		t.Fatalf("ended %+v, want session %q", who, kept.ProviderSession)
+		t.Fatalf("ended sessions = %+v, want only ana's session %q, ended by corp", who, kept.ProviderSession)
 	}
-	u.goOn()
+
+	u.followRedirects()
 	u.stopAt("/slo")
 	u.get(request)
-	if len(mesh.ended.who) != 1 {
-		t.Error("a request counts twice")
+	if len(mesh.leader.endedSessions) != 1 {
+		t.Error("a replayed logout request ended sessions again, want it ignored")
 	}
+
 	for name, address := range map[string]string{
 		"changed":       request + "&RelayState=x",
 		"not signed":    strings.Split(request, "&SigAlg")[0],
 		"of nobody":     mesh.url("eu", "auth", "/.iapmesh/saml/sign_out?SAMLRequest=AAAA"),
 		"by a stranger": strings.Replace(request, "Signature=", "Signature=AAAA", 1),
 	} {
-		mesh.refused(u.get(address), http.StatusBadRequest, "may still be signed in")
-		if len(mesh.ended.who) != 1 {
-			t.Errorf("%s: it counts", name)
+		mesh.expectPage(u.get(address), http.StatusBadRequest, "may still be signed in")
+		if len(mesh.leader.endedSessions) != 1 {
+			t.Errorf("an invalid logout request (%s) ended a session, want it ignored", name)
 		}
 	}
+
 	other := *mesh.config.Providers["corp"]
 	other.Name = "another"
 	mesh.config.Providers[other.Name] = &other
-	mesh.refused(u.get(request), http.StatusBadRequest, "may still be signed in") // which of them asks?
+	mesh.expectPage(u.get(request), http.StatusBadRequest, "may still be signed in") // with two identical providers, the sender is ambiguous
 }
 
-func TestApplySaysIfUsersCouldNotSignInWithSAML(t *testing.T) {
+func TestCheckReportsSAMLMisconfiguration(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	p := mesh.samlProvider("")
 	spec := mesh.config.Providers["corp"]
 	if got := login.Check(t.Context(), spec, nil); len(got) != 0 {
-		t.Errorf("%q", got)
+		t.Errorf("Check of a working provider = %q, want no warnings", got)
 	}
+
 	other := *spec
 	other.SAML.EntityID = "https://other.example"
 	if got := login.Check(t.Context(), &other, nil); len(got) != 1 || !strings.Contains(got[0], "saml.entity_id") {
-		t.Errorf("another entity ID: %q", got)
+		t.Errorf("Check with another entity ID = %q, want one warning about saml.entity_id", got)
 	}
+
 	p.server.Close()
 	if got := login.Check(t.Context(), spec, nil); len(got) != 1 || !strings.Contains(got[0], "connection refused") {
-		t.Errorf("no answer: %q", got)
+		t.Errorf("Check of a stopped provider = %q, want one warning with \"connection refused\"", got)
 	}
 }

@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev/idp"
 )
 
-// deliverClass makes assertions with the first class of authentication that was asked for.
+// deliverClass issues assertions with the first authentication context class that the request lists.
 type deliverClass struct{}
 
 func (deliverClass) MakeAssertion(r *saml.IdpAuthnRequest, session *saml.Session) error {
@@ -20,7 +20,8 @@ func (deliverClass) MakeAssertion(r *saml.IdpAuthnRequest, session *saml.Session
 	return saml.DefaultAssertionMaker{}.MakeAssertion(r, &after)
 }
 
-// setStepUp says what the provider does when it is asked for a class. Without it, it ignores that.
+// setStepUp sets how the provider handles a requested authentication context class. By default, it ignores
+// the request.
 func (p *samlProvider) setStepUp(s idp.StepUp) {
 	p.IDP.EnforceRequestedAuthnContext, p.IDP.AssertionMaker = s == idp.Refuse, saml.DefaultAssertionMaker{}
 	if s == idp.Deliver {
@@ -28,7 +29,7 @@ func (p *samlProvider) setStepUp(s idp.StepUp) {
 	}
 }
 
-func TestStepUpAtASAMLProvider(t *testing.T) {
+func TestSAMLStepUpRequiresRequestedAuthnContext(t *testing.T) {
 	t.Parallel()
 	for name, policy := range map[string]idp.StepUp{
 		"it delivers": idp.Deliver, "it ignores": idp.Ignore, "it refuses": idp.Refuse,
@@ -38,12 +39,13 @@ func TestStepUpAtASAMLProvider(t *testing.T) {
 			mesh := newTestMesh(t)
 			p, u := mesh.samlProvider(""), mesh.user()
 			p.setStepUp(policy)
+
 			link := mesh.url("eu", "billing.shop", "/.iapmesh/sign_in?rd=/&step_up=acr=https://refeds.org/profile/mfa")
 			page := u.form(p.answer(u, link), nil)
 			if policy == idp.Deliver {
-				mesh.greeted(page)
+				mesh.expectSignedIn(page)
 			} else {
-				mesh.refused(page, http.StatusForbidden, "This sign-in does not meet the requirements")
+				mesh.expectPage(page, http.StatusForbidden, "This sign-in does not meet the requirements")
 			}
 		})
 	}

@@ -17,9 +17,10 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// signsOutByForms makes the provider send its messages about a sign-out by POST, as Okta does
-// (https://github.com/SAML-Toolkits/wordpress-saml/issues/121). With only, it takes nothing else either.
-func (p *samlProvider) signsOutByForms(only bool) *user {
+// signInWithPOSTLogout makes the provider send its logout messages by POST, as Okta does
+// (https://github.com/SAML-Toolkits/wordpress-saml/issues/121), and returns a signed-in user. If only is
+// set, the provider also accepts only POST.
+func (p *samlProvider) signInWithPOSTLogout(only bool) *user {
 	p.mesh.t.Helper()
 	p.register("bindings:HTTP-Redirect", "bindings:none")
 	p.onlyForms.Store(only)
@@ -28,69 +29,77 @@ func (p *samlProvider) signsOutByForms(only bool) *user {
 	if only {
 		page = u.form(page, nil)
 	}
-	p.mesh.greeted(u.form(page, nil))
+	p.mesh.expectSignedIn(u.form(page, nil))
 	return u
 }
 
-func TestTheSAMLProviderAnswersASignOutByAForm(t *testing.T) {
+func TestSAMLLogoutResponseIsAcceptedByPOST(t *testing.T) {
 	t.Parallel()
 	for _, only := range []bool{false, true} {
 		mesh := newTestMesh(t)
 		p := mesh.samlProvider("")
-		u := p.signsOutByForms(only)
+		u := p.signInWithPOSTLogout(only)
+
 		page := u.signOut("billing.shop")
 		if only {
 			page = u.form(page, nil)
 		} else {
-			page = u.get(next(page))
+			page = u.get(refreshTarget(page))
 		}
-		mesh.refused(u.form(page, nil), http.StatusOK, "You are signed out of corp, too")
+		mesh.expectPage(u.form(page, nil), http.StatusOK, "You are signed out of corp, too")
 		if sessions, err := p.Store.List("/sessions/"); err != nil || len(sessions) != 0 {
-			t.Errorf("only forms %t: sessions at the provider: %v, %v", only, sessions, err)
+			t.Errorf("POST binding only = %t: sessions at the provider after sign-out = %v (error %v), want none",
+				only, sessions, err)
 		}
 	}
 }
 
-func TestTheSAMLProviderAsksForASignOutByAForm(t *testing.T) {
+func TestSAMLLogoutRequestIsAcceptedByPOST(t *testing.T) {
 	t.Parallel()
 	for _, only := range []bool{false, true} {
 		mesh := newTestMesh(t)
 		p := mesh.samlProvider("")
 		p.leaderListens()
-		u := p.signsOutByForms(only)
-		kept := <-mesh.ended.kept
+		u := p.signInWithPOSTLogout(only)
+		kept := <-mesh.leader.kept
+
 		asks := u.get(p.server.URL + "/logout")
 		forms, err := dev.Forms(asks)
 		if err != nil || len(forms) != 1 {
-			t.Fatalf("%d forms: %v", len(forms), err)
+			t.Fatalf("the provider's logout page has %d forms (error %v), want 1", len(forms), err)
 		}
 		request, err := base64.StdEncoding.DecodeString(forms[0].Fields["SAMLRequest"])
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		for _, text := range []string{strings.Replace(string(request), ana, mallory, 1),
 			strings.ReplaceAll(string(request), "ds:Signature", "ds:Other"), strings.Repeat("x", 200<<10)} {
 			changed := map[string]string{"SAMLRequest": base64.StdEncoding.EncodeToString([]byte(text))}
-			mesh.refused(u.form(asks, changed), http.StatusBadRequest, "may still be signed in")
+			mesh.expectPage(u.form(asks, changed), http.StatusBadRequest, "may still be signed in")
 		}
+
 		page := u.form(asks, nil)
 		if only {
 			page = u.form(page, nil)
 		}
 		if page.StatusCode != http.StatusOK || !strings.HasPrefix(page.Request.URL.String(), p.server.URL) {
-			t.Errorf("only forms %t: arrived at %s (%d): %s", only, page.Request.URL, page.StatusCode, body(t, page))
+			t.Errorf("POST binding only = %t: the logout ended at %s with status %d, want 200 at the provider; page: %s",
+				only, page.Request.URL, page.StatusCode, body(t, page))
 		}
-		if who := mesh.ended.who; len(who) != 1 || who[0].Subject != "corp/"+ana || who[0].Session != kept.ProviderSession {
-			t.Errorf("only forms %t: ended %+v, want session %q", only, who, kept.ProviderSession)
+		if who := mesh.leader.endedSessions; len(who) != 1 || who[0].Subject != "corp/"+ana || who[0].Session != kept.ProviderSession {
+			t.Errorf("POST binding only = %t: ended sessions = %+v, want only ana's session %q",
+				only, who, kept.ProviderSession)
 		}
 	}
 }
 
-func TestASAMLValueIsSeveralGroupsOnlyWithASeparator(t *testing.T) {
+func TestSAMLGroupValueIsSplitOnlyWithSeparator(t *testing.T) {
 	t.Parallel()
 	for settings, want := range map[string]bool{"": false, "\n  groups_separator: ';'": true} {
 		mesh := newTestMesh(t)
 		p := mesh.samlProvider(settings)
+
 		var account samlidp.User
 		if err := p.Store.Get("/users/ana", &account); err != nil {
 			t.Fatal(err)
@@ -99,19 +108,20 @@ func TestASAMLValueIsSeveralGroupsOnlyWithASeparator(t *testing.T) {
 		if err := p.Store.Put("/users/ana", account); err != nil {
 			t.Fatal(err)
 		}
+
 		u := mesh.user()
-		if got := mesh.greeted(u.form(p.answer(u, mesh.url("eu", "billing.shop", "/")), nil)); got.Allowed != want {
-			t.Errorf("with %q: %+v", settings, got)
+		if got := mesh.expectSignedIn(u.form(p.answer(u, mesh.url("eu", "billing.shop", "/")), nil)); got.Allowed != want {
+			t.Errorf("with settings %q: identity = %+v, want allowed = %v", settings, got, want)
 		}
 	}
 }
 
-func TestTheSettingsNameTheFormatOfTheNameID(t *testing.T) {
+func TestAuthnRequestUsesConfiguredNameIDFormat(t *testing.T) {
 	t.Parallel()
 	const formats = `Format="urn:oasis:names:tc:SAML:`
 	for _, tc := range []struct {
 		more     string
-		features []string // of a node; a mesh of 0.2 has none
+		features []string // the features of another node; nodes of release 0.2 have none
 		want     string
 	}{
 		{"\n  name_id_format: persistent", nil, formats + `2.0:nameid-format:persistent"`},
@@ -121,18 +131,19 @@ func TestTheSettingsNameTheFormatOfTheNameID(t *testing.T) {
 		mesh := newTestMesh(t)
 		mesh.commit(func(c *keyring.Contents) { c.Nodes["other"] = &keyring.Node{ID: "other", Features: tc.features} })
 		mesh.samlProvider(tc.more).onlyForms.Store(true)
+
 		forms, err := dev.Forms(mesh.user().get(mesh.url("eu", "billing.shop", "/")))
 		if err != nil || len(forms) != 1 {
-			t.Fatalf("%d forms: %v", len(forms), err)
+			t.Fatalf("the sign-in page has %d forms (error %v), want 1", len(forms), err)
 		}
 		request, err := base64.StdEncoding.DecodeString(forms[0].Fields["SAMLRequest"])
 		if err != nil || !strings.Contains(string(request), "NameIDPolicy "+tc.want) {
-			t.Errorf("%s, %v, want %s", request, err, tc.want)
+			t.Errorf("AuthnRequest = %s (error %v), want a NameIDPolicy with %s", request, err, tc.want)
 		}
 	}
 }
 
-func TestApplyWarnsOfEachSAMLSettingThatWillNotWork(t *testing.T) {
+func TestCheckWarnsAboutUnworkableSAMLSettings(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	p := mesh.samlProvider("")
@@ -146,6 +157,7 @@ func TestApplyWarnsOfEachSAMLSettingThatWillNotWork(t *testing.T) {
 		}
 		_, _ = io.WriteString(w, metadata)
 	}))
+
 	type provider = resource.IdentityProvider
 	redirect := func(to string) func(*provider) {
 		return func(p *provider) { p.SAML.MetadataURL = moved.URL + "/?to=" + url.QueryEscape(to) }
@@ -154,6 +166,7 @@ func TestApplyWarnsOfEachSAMLSettingThatWillNotWork(t *testing.T) {
 		return func(p *provider) { p.SAML = resource.SAML{Metadata: strings.NewReplacer(replace...).Replace(metadata)} }
 	}
 	const noLimit, limit = "until=", "validUntil="
+
 	for name, test := range map[string]struct {
 		change func(*provider)
 		want   string
@@ -177,7 +190,7 @@ func TestApplyWarnsOfEachSAMLSettingThatWillNotWork(t *testing.T) {
 		test.change(&spec)
 		got := login.Check(t.Context(), &spec, nil)
 		if len(got) != min(len(test.want), 1) || !strings.Contains(strings.Join(got, ""), test.want) {
-			t.Errorf("%s: %q, want %q", name, got, test.want)
+			t.Errorf("%s: Check warnings = %q, want one that contains %q (none if that is empty)", name, got, test.want)
 		}
 	}
 }

@@ -12,11 +12,11 @@ import (
 	"github.com/iapmesh/iapmesh/node/signins"
 )
 
-func (e *ended) BelongElsewhere(context.Context, string, []string, string) (bool, error) {
+func (e *fakeLeader) BelongElsewhere(context.Context, string, []string, string) (bool, error) {
 	return e.elsewhere, nil
 }
 
-// namedAssertion makes assertions with its own SessionIndex and NameID.
+// namedAssertion issues assertions with a fixed SessionIndex and NameID.
 type namedAssertion struct{ index, nameID, format string }
 
 func (a namedAssertion) MakeAssertion(r *saml.IdpAuthnRequest, session *saml.Session) error {
@@ -25,11 +25,11 @@ func (a namedAssertion) MakeAssertion(r *saml.IdpAuthnRequest, session *saml.Ses
 	return saml.DefaultAssertionMaker{}.MakeAssertion(r, &named)
 }
 
-func TestSAMLLogoutForAnUnknownAssertion(t *testing.T) {
+func TestSAMLLogoutForUnknownAssertionEndsOnlyMatchingBrowser(t *testing.T) {
 	t.Parallel()
 	const transient = string(saml.TransientNameIDFormat)
 	for name, tc := range map[string]struct {
-		nameID, format  string // of the assertion that signed the browser in; the logout request names ana
+		nameID, format  string // from the assertion that signed the browser in; the logout request always names ana
 		post, elsewhere bool
 		ends            bool
 	}{
@@ -46,29 +46,31 @@ func TestSAMLLogoutForAnUnknownAssertion(t *testing.T) {
 			if tc.post {
 				p.register("bindings:HTTP-Redirect", "bindings:none")
 			}
-			mesh.ended.elsewhere = tc.elsewhere
+			mesh.leader.elsewhere = tc.elsewhere
 			p.leaderListens()
 
 			u, hr := mesh.user(), mesh.url("eu", "billing.shop", "/")
 			p.IDP.AssertionMaker = namedAssertion{"first", tc.nameID, cmp.Or(tc.format, string(saml.PersistentNameIDFormat))}
-			mesh.greeted(u.form(p.answer(u, hr), nil))
-			kept := <-mesh.ended.kept
+			mesh.expectSignedIn(u.form(p.answer(u, hr), nil))
+			kept := <-mesh.leader.kept
 
-			// The provider's latest session never becomes a sign-in.
+			// Start a newer session at the provider, whose assertion never reaches the mesh.
 			p.IDP.AssertionMaker = saml.DefaultAssertionMaker{}
 			other := mesh.user()
 			p.answer(other, hr)
 			other.stopAt("/.iapmesh/saml/sign_out")
 			if request := other.get(p.server.URL + "/logout"); tc.post {
-				u.keep(mesh.url("eu", "auth", "/"), session.CookiePrefix+"account", "") // it is SameSite=Lax
+				// The cookie is SameSite=Lax, so a browser omits it from a cross-site POST.
+				u.setCookie(mesh.url("eu", "auth", "/"), session.CookiePrefix+"account", "")
 				u.form(request, nil)
 			} else {
 				u.get(request.Header.Get("Location"))
 			}
 
-			who := mesh.ended.who
+			who := mesh.leader.endedSessions
 			if len(who) == 0 || slices.Contains(who, signins.Who{Session: kept.ProviderSession}) != tc.ends {
-				t.Errorf("ended %+v; the browser has %s", who, kept.ProviderSession)
+				t.Errorf("ended sessions = %+v, want at least one, and the browser's session %s among them = %v",
+					who, kept.ProviderSession, tc.ends)
 			}
 		})
 	}

@@ -16,13 +16,14 @@ import (
 	"github.com/iapmesh/iapmesh/node/signins"
 )
 
-// signedIn is who is signed in, by subject, with the names at the provider.
-type signedIn struct {
+// fakeSignIns is a fake store of signed-in users. It maps each subject to the user's names at the identity
+// provider.
+type fakeSignIns struct {
 	users map[string][]string
 	fails error
 }
 
-func (s *signedIn) Users(_ context.Context, provider string, names ...string) (found []string, err error) {
+func (s *fakeSignIns) Users(_ context.Context, provider string, names ...string) (found []string, err error) {
 	for subject, known := range s.users {
 		if strings.HasPrefix(subject, provider+"/") && slices.ContainsFunc(names, func(name string) bool {
 			return slices.Contains(known, name)
@@ -33,21 +34,23 @@ func (s *signedIn) Users(_ context.Context, provider string, names ...string) (f
 	return found, nil
 }
 
-func (s *signedIn) EndSessions(_ context.Context, _ string, who signins.Who, _ string) error {
+func (s *fakeSignIns) EndSessions(_ context.Context, _ string, who signins.Who, _ string) error {
 	if s.fails == nil {
 		delete(s.users, who.Subject)
 	}
 	return s.fails
 }
 
-// scimServer answers as the leader does.
-func scimServer(t testing.TB) (*signedIn, func(method, path, token, body string) (int, map[string]any)) {
+// scimServer sets up the leader's SCIM endpoints. It returns the fake user store and a function that sends
+// a request and decodes the response.
+func scimServer(t testing.TB) (*fakeSignIns, func(method, path, token, body string) (int, map[string]any)) {
 	mesh := newTestMesh(t)
 	mesh.apply(strings.Replace(mesh.yaml(), "name: dev\n", "name: dev\nscim_token: {secret: other-client}\n", 1))
-	users, mux := &signedIn{}, http.NewServeMux()
+	users, mux := &fakeSignIns{}, http.NewServeMux()
 	login.NewReports(login.ReportsConfig{Views: mesh.views, SignIns: users, Logger: slog.New(slog.DiscardHandler),
 		Refresher: login.NewRefresher(mesh.regions["eu"].secrets, slog.New(slog.DiscardHandler), mesh.now),
 		Now:       mesh.now}).Handle(mux)
+
 	ctx := t.Context()
 	return users, func(method, path, token, body string) (int, map[string]any) {
 		r := httptest.NewRequestWithContext(ctx, method, path, strings.NewReader(body))
@@ -56,7 +59,7 @@ func scimServer(t testing.TB) (*signedIn, func(method, path, token, body string)
 		mux.ServeHTTP(w, r)
 		answer := map[string]any{}
 		if w.Body.Len() > 0 && json.Unmarshal(w.Body.Bytes(), &answer) != nil {
-			t.Errorf("%s %s: %d %q", method, path, w.Code, w.Body)
+			t.Errorf("%s %s: status %d with body %q, want a JSON body", method, path, w.Code, w.Body)
 		}
 		return w.Code, answer
 	}
@@ -64,10 +67,10 @@ func scimServer(t testing.TB) (*signedIn, func(method, path, token, body string)
 
 const scimToken = "Bearer " + clientSecret
 
-// The requests are those of the documentation of Okta (developer.okta.com/docs/reference/scim/scim-20) and of
-// Entra ID (learn.microsoft.com/entra/identity/app-provisioning/use-scim-to-provision-users-and-groups, and
-// application-provisioning-config-problem-scim-compatibility).
-func TestWhatProvidersSendBySCIMEndsSessions(t *testing.T) {
+// The requests are taken from the documentation of Okta (developer.okta.com/docs/reference/scim/scim-20)
+// and Entra ID (learn.microsoft.com/entra/identity/app-provisioning/use-scim-to-provision-users-and-groups,
+// and application-provisioning-config-problem-scim-compatibility).
+func TestSCIMDeactivationEndsSessions(t *testing.T) {
 	t.Parallel()
 	const okta = `{"schemas": ["urn:ietf:params:scim:schemas:core:2.0:User"], "userName": "test.user@okta.local",
 		"name": {"givenName": "Test", "familyName": "User"}, "emails": [{"primary": true, "value": "test.user@okta.local",
@@ -81,6 +84,7 @@ func TestWhatProvidersSendBySCIMEndsSessions(t *testing.T) {
 	patch := func(operation string) string {
 		return `{"schemas": ["urn:ietf:params:scim:api:messages:2.0:PatchOp"], "Operations": [` + operation + `]}`
 	}
+
 	users, send := scimServer(t)
 	for name, tc := range map[string]struct {
 		created string
@@ -122,33 +126,39 @@ func TestWhatProvidersSendBySCIMEndsSessions(t *testing.T) {
 		status, user := send("POST", "/dev/scim/v2/Users", scimToken, tc.created)
 		id, _ := user["id"].(string)
 		if status != http.StatusCreated || len(users.users) != 3 || id == "" || user["active"] != true {
-			t.Errorf("%s: create: %d %v", name, status, user)
+			t.Errorf("%s: creating the user returned %d %v, want 201 with an ID and active=true, and no session ended",
+				name, status, user)
 			continue
 		}
+
 		if status, again := send("GET", "/dev/scim/v2/Users/"+id, scimToken, ""); status != http.StatusOK ||
 			again["id"] != id || again["userName"] != user["userName"] || again["externalId"] != user["externalId"] {
-			t.Errorf("%s: get: %d %v", name, status, again)
+			t.Errorf("%s: reading the user returned %d %v, want 200 with the same id, userName and externalId",
+				name, status, again)
 		}
+
 		status, user = send(tc.method, "/dev/scim/v2/Users/"+id, scimToken, tc.body)
 		if _, left := users.users["dev/1"]; left == tc.ends || len(users.users) < 2 {
-			t.Errorf("%s: %d %v: signed in are %v", name, status, user, users.users)
+			t.Errorf("%s: after the response %d %v, signed-in users = %v; want dev/1 signed out = %v and the others still signed in",
+				name, status, user, users.users, tc.ends)
 		}
 		if tc.method == "DELETE" && status == http.StatusNoContent {
 			continue
 		}
 		if status != http.StatusOK || user["id"] != id || user["active"] != !tc.ends {
-			t.Errorf("%s: %d %v", name, status, user)
+			t.Errorf("%s: the change returned %d %v, want 200 with the same ID, and the user inactive = %v",
+				name, status, user, tc.ends)
 		}
 	}
 }
 
-func TestASCIMSearchFindsWhoIsSignedIn(t *testing.T) {
+func TestSCIMSearchFindsSignedInUsers(t *testing.T) {
 	t.Parallel()
 	users, send := scimServer(t)
 	users.users = map[string][]string{"dev/1": {"1", `a"na@example.com`}}
 	for filter, want := range map[string]float64{
-		"":                                0, // Okta's test of the connection; nobody gets a list of the users
-		`userName eq "non-existent user"`: 0, // that of Entra ID
+		"":                                0, // Okta's connection test; the server never lists all users
+		`userName eq "non-existent user"`: 0, // Entra ID's connection test
 		`userName eq "a\"na@example.com"`: 1,
 		`emails[type eq "work"].value eq "a\"na@example.com"`: 1,
 		`externalId EQ "1"`:                      1,
@@ -161,25 +171,29 @@ func TestASCIMSearchFindsWhoIsSignedIn(t *testing.T) {
 		status, list := send("GET", "/dev/scim/v2/Users?startIndex=1&count=100&filter="+url.QueryEscape(filter), scimToken, "")
 		if total, ok := list["totalResults"].(float64); ok != (want >= 0) || ok && total != want ||
 			!ok && status != http.StatusBadRequest {
-			t.Errorf("%s: %d %v", filter, status, list)
+			t.Errorf("search with filter %s returned %d %v, want totalResults %v (-1 means status 400)",
+				filter, status, list, want)
 		}
 		if want != 1 {
 			continue
 		}
+
 		found, _ := list["Resources"].([]any)[0].(map[string]any)
 		id, _ := found["id"].(string)
 		if status, _ := send("DELETE", "/dev/scim/v2/Users/"+id, scimToken, ""); status != http.StatusNoContent || len(users.users) != 0 {
-			t.Errorf("%s: delete %v: %d", filter, found, status)
+			t.Errorf("filter %s: deleting the found user %v returned %d, want 204 and the user signed out",
+				filter, found, status)
 		}
 		users.users = map[string][]string{"dev/1": {"1", `a"na@example.com`}}
 	}
 }
 
-func TestSCIMRefuses(t *testing.T) {
+func TestSCIMRejectsInvalidRequests(t *testing.T) {
 	t.Parallel()
 	users, send := scimServer(t)
 	_, ana := send("POST", "/dev/scim/v2/Users", scimToken, `{"userName": "ana"}`)
 	id, _ := ana["id"].(string)
+
 	for name, tc := range map[string]struct {
 		method, path, token, body string
 		fails                     error
@@ -206,12 +220,14 @@ func TestSCIMRefuses(t *testing.T) {
 		users.users, users.fails = map[string][]string{"dev/1": {"ana"}}, tc.fails
 		status, answer := send(tc.method, tc.path, tc.token, tc.body)
 		if status != tc.want || answer["detail"] == "" || len(users.users) != 1 {
-			t.Errorf("%s: %d %v", name, status, answer)
+			t.Errorf("%s: response = %d %v, want status %v with a detail, and the user still signed in",
+				name, status, answer, tc.want)
 		}
 	}
+
 	for _, kind := range []string{"ServiceProviderConfig", "Schemas", "ResourceTypes", "Groups"} {
 		if status, answer := send("GET", "/dev/scim/v2/"+kind, scimToken, ""); status != 200 || answer["schemas"] == nil {
-			t.Errorf("%s: %d %v", kind, status, answer)
+			t.Errorf("GET %s: response = %d %v, want 200 with schemas", kind, status, answer)
 		}
 	}
 }

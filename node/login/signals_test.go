@@ -20,36 +20,38 @@ import (
 	"github.com/iapmesh/iapmesh/node/signins"
 )
 
-// reportTest is a leader that hears a provider, and the provider's transmitter of shared signals. The
-// transmitter describes itself as that of authentik does (enterprise/providers/ssf/views/configuration.py).
+// reportTest is a fixture with a leader that receives logout and security events from an identity provider,
+// and the provider's Shared Signals transmitter. The transmitter's metadata is modeled on authentik's
+// (enterprise/providers/ssf/views/configuration.py).
 type reportTest struct {
-	*evil
+	*scriptedProvider
 	reports *login.Reports
-	at      string // the transmitter's address
+	at      string // the transmitter's URL
 	mux     *http.ServeMux
-	methods atomic.Value // the ways of delivery that it lists, as JSON
+	methods atomic.Value // the delivery methods that the transmitter advertises, as JSON
 	ended   chan signins.Who
-	busy    atomic.Bool // the leader fails once
+	busy    atomic.Bool // makes the next EndSessions call fail
 }
 
 const ssfPath = "/.well-known/ssf-configuration/app"
 
 func newReportTest(t *testing.T) *reportTest {
 	mesh := newTestMesh(t)
-	r := &reportTest{evil: mesh.evil(), mux: http.NewServeMux(), ended: make(chan signins.Who, 10)}
+	r := &reportTest{scriptedProvider: mesh.startScriptedProvider(), mux: http.NewServeMux(), ended: make(chan signins.Who, 10)}
 	r.at = mesh.serve(r.mux).URL
 	r.methods.Store(`["https://schemas.openid.net/secevent/risc/delivery-method/push"]`)
 	r.mux.HandleFunc(ssfPath, func(w http.ResponseWriter, _ *http.Request) {
 		fmt.Fprintf(w, `{"spec_version": "1_0-ID2", "issuer": %q, "jwks_uri": %q, "delivery_methods_supported": %s}`,
 			r.at+ssfPath, r.server.URL+"/keys", r.methods.Load())
 	})
+
 	logger := slog.New(slog.DiscardHandler)
 	refresher, leader := login.NewRefresher(mesh.regions["eu"].secrets, logger, mesh.now), http.NewServeMux()
 	refresher.Patient()
 	r.reports = login.NewReports(login.ReportsConfig{Views: mesh.views, SignIns: r, Refresher: refresher,
 		Logger: logger, Now: mesh.now, Leading: func() bool { return true }})
 	r.reports.Handle(leader)
-	mesh.ended.reports = leader
+	mesh.leader.reports = leader
 	return r
 }
 
@@ -68,7 +70,7 @@ func (r *reportTest) Users(_ context.Context, _ string, names ...string) ([]stri
 	return nil, nil
 }
 
-// configure sets shared_signals. AT stands for the transmitter's address.
+// configure sets the provider's shared_signals. AT in settings is replaced with the transmitter's URL.
 func (r *reportTest) configure(settings string) {
 	r.mesh.apply(strings.NewReplacer(r.mesh.idps["dev"].server.URL+"\n", r.server.URL+"\n", "name: dev\n",
 		"name: dev\nshared_signals: {audience: mesh, "+strings.ReplaceAll(settings, "AT", r.at)+"}\n",
@@ -90,7 +92,7 @@ func (r *reportTest) event(subject string) string {
 		`{"https://schemas.openid.net/secevent/caep/event-type/session-revoked": {"subject": ` + subject + `}}`)})
 }
 
-// post sends a report to a proxy.
+// post sends a request from the identity provider to a proxy, and returns the status.
 func (r *reportTest) post(path, contentType, body string) int {
 	req := httptest.NewRequestWithContext(r.mesh.t.Context(), http.MethodPost,
 		r.mesh.url("eu", "auth", "/.iapmesh/providers/dev/"+path), strings.NewReader(body))
@@ -111,15 +113,15 @@ func (r *reportTest) run(task func(context.Context) error) {
 	})
 }
 
-func (r *reportTest) ends(want signins.Who) {
+func (r *reportTest) expectEnded(want signins.Who) {
 	r.mesh.t.Helper()
 	if got := <-r.ended; got != want {
-		r.mesh.t.Errorf("ended %+v, want %+v", got, want)
+		r.mesh.t.Errorf("ended sessions of %+v, want %+v", got, want)
 	}
 }
 
-// Keycloak's token is that of https://github.com/CZ-NIC/pyoidc/issues/887.
-func TestLogoutTokensOfKeycloak(t *testing.T) {
+// The logout token is modeled on the Keycloak token in https://github.com/CZ-NIC/pyoidc/issues/887.
+func TestKeycloakLogoutTokenEndsSession(t *testing.T) {
 	t.Parallel()
 	r := newReportTest(t)
 	r.run(r.mesh.regions["eu"].login.Run)
@@ -130,13 +132,13 @@ func TestLogoutTokensOfKeycloak(t *testing.T) {
 				"http://schemas.openid.net/event/backchannel-logout": struct{}{}}})
 		form := url.Values{"logout_token": {token}}.Encode()
 		if got := r.post("backchannel_logout", "application/x-www-form-urlencoded", form); got != want {
-			t.Fatalf("%s: status %d", sid, got)
+			t.Fatalf("logout of session %s: status = %d, want %v", sid, got, want)
 		}
-		r.ends(signins.Who{Subject: "dev/1", Session: sid})
+		r.expectEnded(signins.Who{Subject: "dev/1", Session: sid})
 	}
 }
 
-func TestSharedSignalsOfAuthentik(t *testing.T) {
+func TestAuthentikSharedSignalEndsSessions(t *testing.T) {
 	t.Parallel()
 	r := newReportTest(t)
 	for _, issuer := range []string{ssfPath, "/app", "/app/"} {
@@ -147,14 +149,14 @@ func TestSharedSignalsOfAuthentik(t *testing.T) {
 				{"format": "account", "uri": "acct:` + ana + `"}]}`: {Subject: "dev/1"},
 		} {
 			if got := r.post("events", "application/secevent+jwt", r.event(subject)); got != http.StatusAccepted {
-				t.Fatalf("issuer %s: status %d", issuer, got)
+				t.Fatalf("event with the issuer configured as %s: status = %d, want 202", issuer, got)
 			}
-			r.ends(want)
+			r.expectEnded(want)
 		}
 	}
 }
 
-func TestPollingWithShortLivedTokens(t *testing.T) {
+func TestSharedSignalsPollingRefreshesExpiredAccessToken(t *testing.T) {
 	t.Parallel()
 	r := newReportTest(t)
 	var issued atomic.Int64
@@ -165,27 +167,29 @@ func TestPollingWithShortLivedTokens(t *testing.T) {
 			return
 		}
 		w.Header().Set("Content-Type", "application/json")
-		n := issued.Add(1) // the first one lasts a second, the second one an hour
+		n := issued.Add(1) // the first token lasts a second, and the second an hour
 		fmt.Fprintf(w, `{"access_token": "token%d", "token_type": "Bearer", "expires_in": %d}`, n, 1+(n-1)*3600)
 	})
+
 	var polls atomic.Int64
 	r.mux.HandleFunc("POST /poll", func(w http.ResponseWriter, req *http.Request) {
 		sets := map[string]any{}
-		if polls.Add(1) <= 3 { // the event tells the test which token was sent
+		if polls.Add(1) <= 3 { // the event echoes the Authorization header, so the test can see which token was sent
 			sets["no token"] = 7
 			sets["event"] = r.event(`{"format": "email", "email": "` + req.Header.Get("Authorization") + `"}`)
 		}
 		_ = json.NewEncoder(w).Encode(map[string]any{"sets": sets})
 	})
+
 	r.configure("issuer: 'AT/app', endpoint_url: 'AT/poll', token_url: 'AT/token', client_id: receiver, " +
 		"client_secret: {secret: dev-client}, scope: ssf.read")
 	r.run(r.reports.Run)
 	for _, token := range []string{"token1", "token2", "token2"} {
-		r.ends(signins.Who{Email: "Bearer " + token})
+		r.expectEnded(signins.Who{Email: "Bearer " + token})
 	}
 }
 
-func TestApplyWarnsOfSharedSignalsThatCannotArrive(t *testing.T) {
+func TestCheckWarnsAboutUndeliverableSharedSignals(t *testing.T) {
 	t.Parallel()
 	r := newReportTest(t)
 	r.mux.HandleFunc("POST /poll", func(w http.ResponseWriter, req *http.Request) {
@@ -194,6 +198,7 @@ func TestApplyWarnsOfSharedSignalsThatCannotArrive(t *testing.T) {
 		}
 		fmt.Fprint(w, `{"sets": {}}`)
 	})
+
 	const push, poll = `["urn:ietf:rfc:8935"]`, `["urn:ietf:rfc:8936"]`
 	const polled = "issuer: 'AT/app', token: {secret: dev-client}, endpoint_url: 'AT/"
 	for _, tc := range []struct{ settings, methods, want string }{
@@ -211,7 +216,8 @@ func TestApplyWarnsOfSharedSignalsThatCannotArrive(t *testing.T) {
 		all := r.reports.Refresher.Check(t.Context(), r.mesh.views.Load(), r.mesh.config.Providers["dev"], nil)
 		got := strings.Join(slices.DeleteFunc(all, func(w string) bool { return !strings.HasPrefix(w, "shared_") }), "")
 		if (got == "") != (tc.want == "") || !strings.Contains(got, tc.want) {
-			t.Errorf("%s with %s: %q, want %q", tc.settings, tc.methods, got, tc.want)
+			t.Errorf("settings %s with delivery methods %s: warnings = %q, want them to contain %q (none if that is empty)",
+				tc.settings, tc.methods, got, tc.want)
 		}
 	}
 }

@@ -19,7 +19,7 @@ func (u *user) signOut(host string) *http.Response {
 	page := u.get(u.mesh.url("eu", host, signOutPath))
 	forms, err := dev.Forms(page)
 	if err != nil || len(forms) != 1 {
-		u.mesh.t.Fatalf("%s: %d forms: %v", host, len(forms), err)
+		u.mesh.t.Fatalf("the sign-out page of %s has %d forms (error %v), want 1", host, len(forms), err)
 	}
 	page, err = u.Submit(u.mesh.t.Context(), page, forms[0], nil)
 	if err != nil {
@@ -28,72 +28,75 @@ func (u *user) signOut(host string) *http.Response {
 	return page
 }
 
-func (u *user) has(host string) bool {
+func (u *user) hasSessionCookie(host string) bool {
 	_, has := u.Cookie(u.mesh.url("eu", host, "/"), session.CookieName)
 	return has
 }
 
-func TestSigningOutEndsTheSessionEverywhere(t *testing.T) {
+func TestSignOutEndsSessionInEveryRegion(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	u := mesh.user()
-	g := mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
-	mesh.greeted(u.get(mesh.url("us", "wiki", "/")))
+	g := mesh.expectSignedIn(u.signIn(mesh.url("eu", "billing", "/"), ana))
+	mesh.expectSignedIn(u.get(mesh.url("us", "wiki", "/")))
 	u.stopAt("/.iapmesh/sign_in")
 
 	confirm := u.get(mesh.url("eu", "billing", signOutPath))
-	if mesh.refused(confirm, http.StatusOK, ana); !strings.Contains(confirm.Header.Get("Content-Security-Policy"),
+	if mesh.expectPage(confirm, http.StatusOK, ana); !strings.Contains(confirm.Header.Get("Content-Security-Policy"),
 		"form-action 'self' https://auth.localhost:"+mesh.port("eu")+";") {
-		t.Errorf("policy %q: a browser would stop on the way to the sign-in host",
+		t.Errorf("Content-Security-Policy = %q, want form-action to allow the sign-in host",
 			confirm.Header.Get("Content-Security-Policy"))
 	}
-	if !u.has("billing") {
-		t.Error("a link signed the user out")
+	if !u.hasSessionCookie("billing") {
+		t.Error("opening the sign-out page removed the session cookie, want it kept until the user confirms")
 	}
+
 	page := u.signOut("billing")
-	mesh.refused(page, http.StatusOK, "ended in every region")
+	mesh.expectPage(page, http.StatusOK, "ended in every region")
 	if page.Request.URL.Host != "auth.localhost:"+mesh.port("eu") {
-		t.Errorf("arrived at %s", page.Request.URL)
+		t.Errorf("the sign-out ended at %s, want the sign-in host", page.Request.URL)
 	}
-	if u.has("billing") || u.has("auth") {
-		t.Error("cookies are left")
+	if u.hasSessionCookie("billing") || u.hasSessionCookie("auth") {
+		t.Error("session cookies remain after sign-out, want none")
 	}
+
 	for _, host := range []string{"billing", "wiki"} {
 		if page := u.get(mesh.url("us", host, "/")); page.StatusCode != http.StatusFound {
-			t.Errorf("%s still answers %d", host, page.StatusCode)
+			t.Errorf("status of %s in the other region after the sign-out = %d, want 302", host, page.StatusCode)
 		}
 	}
+
 	records := mesh.auditLog.all()
 	if last := records[len(records)-1]; last.Kind != audit.KindSignOut || last.Actor.SessionID != g.Session ||
 		last.Detail["ended"] != "every region" {
-		t.Errorf("record %+v", last)
+		t.Errorf("last audit record = %+v, want a sign-out of the session in every region", last)
 	}
-	mesh.refused(u.signOut("billing"), http.StatusOK, "There is no session on this host")
+	mesh.expectPage(u.signOut("billing"), http.StatusOK, "There is no session on this host")
 }
 
-func TestSignOutAtHostWithoutCookie(t *testing.T) {
+func TestSignOutAtHostWithoutCookieEndsSession(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	u, billing := mesh.user(), mesh.url("eu", "billing", "/")
-	mesh.greeted(u.signIn(billing, ana))
+	mesh.expectSignedIn(u.signIn(billing, ana))
 
-	u.get(mesh.url("eu", "wiki", signOutPath)) // a link ends nothing
-	mesh.greeted(u.get(billing))
+	u.get(mesh.url("eu", "wiki", signOutPath)) // merely opening the page must not end the session
+	mesh.expectSignedIn(u.get(billing))
 
-	mesh.refused(u.signOut("wiki"), http.StatusOK, "ended in every region")
+	mesh.expectPage(u.signOut("wiki"), http.StatusOK, "ended in every region")
 	u.wantSignedOutAt("billing")
 }
 
-func TestSignOutThatEndsNothingSaysSo(t *testing.T) {
+func TestSignOutPageReportsThatNoSessionEnded(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	u := mesh.user()
-	mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
+	mesh.expectSignedIn(u.signIn(mesh.url("eu", "billing", "/"), ana))
 
 	for range 2 { // with and without a token at the sign-in host
-		u.keep(mesh.url("eu", "wiki", "/"), session.CookieName, "damaged")
-		mesh.refused(u.signOut("wiki"), http.StatusOK, "You have not been signed out yet")
-		u.keep(mesh.url("eu", "auth", "/"), session.CookieName, "")
+		u.setCookie(mesh.url("eu", "wiki", "/"), session.CookieName, "damaged")
+		mesh.expectPage(u.signOut("wiki"), http.StatusOK, "You have not been signed out yet")
+		u.setCookie(mesh.url("eu", "auth", "/"), session.CookieName, "")
 	}
 }
 
@@ -104,21 +107,21 @@ func TestSigningOutEndsEarlierSessionsOfTheBrowser(t *testing.T) {
 			t.Parallel()
 			mesh := newTestMesh(t)
 			u := mesh.user()
-			first := mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
-			mesh.greeted(u.get(mesh.url("eu", "wiki", "/")))
-			for _, host := range []string{"auth", "billing"} { // wiki stays with the first session
-				u.keep(mesh.url("eu", host, "/"), session.CookieName, "")
+			first := mesh.expectSignedIn(u.signIn(mesh.url("eu", "billing", "/"), ana))
+			mesh.expectSignedIn(u.get(mesh.url("eu", "wiki", "/")))
+			for _, host := range []string{"auth", "billing"} { // wiki keeps the first session
+				u.setCookie(mesh.url("eu", host, "/"), session.CookieName, "")
 			}
-			if again := mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana)); again.Session == first.Session {
-				t.Fatal("the second sign-in began no session")
+			if again := mesh.expectSignedIn(u.signIn(mesh.url("eu", "billing", "/"), ana)); again.Session == first.Session {
+				t.Fatal("the second sign-in reused the first session, want a new one")
 			}
 
-			mesh.refused(u.signOut(at), http.StatusOK, "ended in every region")
+			mesh.expectPage(u.signOut(at), http.StatusOK, "ended in every region")
 
 			u.stopAt("/.iapmesh/sign_in")
 			for _, host := range []string{"billing", "wiki"} {
 				if page := u.get(mesh.url("eu", host, "/")); page.StatusCode != http.StatusFound {
-					t.Errorf("%s still answers %d", host, page.StatusCode)
+					t.Errorf("status of %s after the sign-out = %d, want 302", host, page.StatusCode)
 				}
 			}
 
@@ -132,25 +135,27 @@ func TestSigningOutEndsEarlierSessionsOfTheBrowser(t *testing.T) {
 	}
 }
 
-func TestSigningOutWithoutALeaderSaysWhatItCouldNotDo(t *testing.T) {
+func TestSignOutWithoutLeaderClearsCookiesAndWarnsUser(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	u := mesh.user()
-	mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
-	mesh.ended.noLeader.Store(true)
-	mesh.auditLog.full.Store(true) // leaving is not refused for that
-	mesh.refused(u.signOut("billing"), http.StatusOK, "could not be notified yet")
-	if u.has("billing") || u.has("auth") {
-		t.Error("cookies are left")
+	mesh.expectSignedIn(u.signIn(mesh.url("eu", "billing", "/"), ana))
+	mesh.leader.noLeader.Store(true)
+	mesh.auditLog.full.Store(true) // a full audit log must not prevent a sign-out
+
+	mesh.expectPage(u.signOut("billing"), http.StatusOK, "could not be notified yet")
+	if u.hasSessionCookie("billing") || u.hasSessionCookie("auth") {
+		t.Error("session cookies remain after sign-out, want none")
 	}
 }
 
-func TestNobodyIsSignedOutFromOutside(t *testing.T) {
+func TestCrossOriginRequestsCannotSignUserOut(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	u := mesh.user()
-	mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
+	mesh.expectSignedIn(u.signIn(mesh.url("eu", "billing", "/"), ana))
 	own := strings.TrimSuffix(mesh.url("eu", "billing", ""), "/")
+
 	for name, header := range map[string]map[string]string{
 		"cross-site":        {"Sec-Fetch-Site": "cross-site", "Origin": "https://evil.example"},
 		"a sibling host":    {"Sec-Fetch-Site": "same-site", "Origin": mesh.url("eu", "wiki", "")},
@@ -167,30 +172,32 @@ func TestNobodyIsSignedOutFromOutside(t *testing.T) {
 		for k, v := range header {
 			r.Header.Set(k, v)
 		}
+
 		page, err := u.Client.Do(r)
 		if err != nil {
 			t.Fatal(err)
 		}
 		_ = page.Body.Close()
 		if page.StatusCode != http.StatusForbidden {
-			t.Errorf("%s: answers %d", name, page.StatusCode)
+			t.Errorf("sign-out POST (%s): status = %d, want 403", name, page.StatusCode)
 		}
 	}
-	mesh.refused(u.get(mesh.url("eu", "auth", "/.iapmesh/sign_out/complete")), http.StatusOK,
+
+	mesh.expectPage(u.get(mesh.url("eu", "auth", "/.iapmesh/sign_out/complete")), http.StatusOK,
 		"You are still signed in here")
-	mesh.refused(u.get(mesh.url("eu", "auth", "/.iapmesh/sign_out/complete?note=AAAA")), http.StatusOK,
+	mesh.expectPage(u.get(mesh.url("eu", "auth", "/.iapmesh/sign_out/complete?note=AAAA")), http.StatusOK,
 		"You are still signed in here")
 
-	// A note of one's own sign-out does not sign out somebody else.
+	// The completion link from an attacker's own sign-out must not sign out another user.
 	attacker := mesh.user()
-	mesh.greeted(attacker.signIn(mesh.url("eu", "billing", "/"), mallory))
+	mesh.expectSignedIn(attacker.signIn(mesh.url("eu", "billing", "/"), mallory))
 	attacker.stopAt("/.iapmesh/sign_out/complete")
 	at, err := attacker.signOut("billing").Location()
 	if err != nil {
 		t.Fatal(err)
 	}
-	mesh.refused(u.get(at.String()), http.StatusOK, "You are still signed in here")
-	if !u.has("billing") || !u.has("auth") {
-		t.Error("a session was ended from outside")
+	mesh.expectPage(u.get(at.String()), http.StatusOK, "You are still signed in here")
+	if !u.hasSessionCookie("billing") || !u.hasSessionCookie("auth") {
+		t.Error("the attacker's completion link removed the user's session cookie, want it kept")
 	}
 }

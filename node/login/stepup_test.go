@@ -10,24 +10,24 @@ import (
 	"github.com/iapmesh/iapmesh/node/page"
 )
 
-func (mesh *testMesh) stepUpURL(way string) string {
-	return mesh.url("eu", "billing", "/.iapmesh/sign_in?"+url.Values{"rd": {"/x?y"}, "step_up": {way}}.Encode())
+func (mesh *testMesh) stepUpURL(requirement string) string {
+	return mesh.url("eu", "billing", "/.iapmesh/sign_in?"+url.Values{"rd": {"/x?y"}, "step_up": {requirement}}.Encode())
 }
 
-func TestStepUpAsksOnceAndBelievesOnlyWhatIsSigned(t *testing.T) {
+func TestStepUpPromptsOnceAndTrustsOnlySignedClaims(t *testing.T) {
 	t.Parallel()
 	const notFresh, noFactor, noClass = "just signed in", "completed MFA", "such as a passkey"
 	type signed struct {
-		ago time.Duration // of auth_time; 0: there is none
+		ago time.Duration // the age of auth_time; 0 omits the claim
 		amr []string
 		acr string
 	}
 	mfa := []string{"pwd", "mfa"}
 	for name, tc := range map[string]struct {
-		way, prompt string
-		answer      signed
-		refusal     string // of the authorization endpoint
-		want        string // on the page; empty: the user gets in
+		requirement, prompt string
+		answer              signed
+		refusal             string // the error code that the authorization endpoint returns
+		want                string // text on the error page; if empty, the step-up succeeds
 	}{
 		"a fresh factor":        {"mfa", "login", signed{ago: time.Second, amr: mfa}, "", ""},
 		"an old factor":         {"mfa", "login", signed{ago: time.Hour, amr: mfa}, "", notFresh},
@@ -46,8 +46,9 @@ func TestStepUpAsksOnceAndBelievesOnlyWhatIsSigned(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			mesh := newTestMesh(t)
-			e, u := mesh.evil(), mesh.user()
-			// The earlier sign-in had all of it, which must not count.
+			e, u := mesh.startScriptedProvider(), mesh.user()
+
+			// The earlier sign-in used MFA and the required ACR, which must not count toward the step-up.
 			answer := signed{2 * time.Hour, mfa, "phr"}
 			e.claims = func(c map[string]any) {
 				c["amr"], c["acr"] = answer.amr, answer.acr
@@ -55,42 +56,44 @@ func TestStepUpAsksOnceAndBelievesOnlyWhatIsSigned(t *testing.T) {
 					c["auth_time"] = mesh.now().Add(-answer.ago).Unix()
 				}
 			}
-			before := mesh.greeted(u.get(mesh.url("eu", "billing", "/")))
+
+			before := mesh.expectSignedIn(u.get(mesh.url("eu", "billing", "/")))
 			<-e.prompts
 			answer, e.refuse = tc.answer, func(string) string { return tc.refusal }
 
-			got := u.get(mesh.stepUpURL(tc.way))
+			got := u.get(mesh.stepUpURL(tc.requirement))
 			if asked := len(e.prompts); asked != 1 || <-e.prompts != tc.prompt {
-				t.Errorf("the provider was asked %d times, or not with prompt %q", asked, tc.prompt)
+				t.Errorf("the provider got %d authorization requests, want exactly 1, with prompt %q", asked, tc.prompt)
 			}
 			if tc.want == "" {
-				if after := mesh.greeted(got); after.Session == before.Session || after.URI != "/x?y" {
-					t.Errorf("want a new sign-in that leads back: %+v", after)
+				if after := mesh.expectSignedIn(got); after.Session == before.Session || after.URI != "/x?y" {
+					t.Errorf("identity after the step-up = %+v, want a new session at /x?y", after)
 				}
 				return
 			}
-			mesh.refused(got, http.StatusForbidden, tc.want)
+
+			mesh.expectPage(got, http.StatusForbidden, tc.want)
 			if code := got.Header.Get(page.ResponseHeader); code != "step_up_failed" {
-				t.Errorf("the answer is %q", code)
+				t.Errorf("response code header = %q, want step_up_failed", code)
 			}
 			if why := mesh.failures.all(); len(why) != 1 || !strings.HasPrefix(why[0].Reason, "step-up: asked for") {
-				t.Errorf("the records: %+v", why)
+				t.Errorf("audit records of failures = %+v, want one whose reason begins with \"step-up: asked for\"", why)
 			}
-			if after := mesh.greeted(u.get(mesh.url("eu", "billing", "/"))); after.Session != before.Session {
-				t.Error("the earlier session is gone")
+			if after := mesh.expectSignedIn(u.get(mesh.url("eu", "billing", "/"))); after.Session != before.Session {
+				t.Error("the failed step-up replaced the earlier session, want it kept")
 			}
 		})
 	}
 }
 
-func TestLongStepUpLeadsBackToALongAddress(t *testing.T) {
+func TestLongStepUpRequirementPreservesLongReturnURL(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	address := "/x?" + strings.Repeat("y", 1590)
-	way := strings.Repeat("acr="+strings.Repeat("c", 200)+",", 7) + "mfa"
-	at := mesh.url("eu", "billing", "/.iapmesh/sign_in?"+url.Values{"rd": {address}, "step_up": {way}}.Encode())
-	if got := mesh.greeted(mesh.user().signIn(at, ana)); got.URI != address {
-		t.Errorf("the browser is at %s", got.URI)
+	requirement := strings.Repeat("acr="+strings.Repeat("c", 200)+",", 7) + "mfa"
+	at := mesh.url("eu", "billing", "/.iapmesh/sign_in?"+url.Values{"rd": {address}, "step_up": {requirement}}.Encode())
+	if got := mesh.expectSignedIn(mesh.user().signIn(at, ana)); got.URI != address {
+		t.Errorf("the step-up ended at %s, want the original long URI", got.URI)
 	}
 }
 
@@ -98,41 +101,43 @@ func TestStepUpAsksTheProviderOfTheSession(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	u := mesh.user()
-	mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
-	form := u.get(mesh.url("eu", "wiki", "/.iapmesh/sign_in?step_up=mfa")) // which takes two
+	mesh.expectSignedIn(u.signIn(mesh.url("eu", "billing", "/"), ana))
+	form := u.get(mesh.url("eu", "wiki", "/.iapmesh/sign_in?step_up=mfa")) // wiki accepts two providers
 	if at := "https://" + form.Request.URL.Host; at != mesh.idps["dev"].server.URL {
-		t.Errorf("the browser is at %s: %s", at, body(t, form))
+		t.Errorf("the step-up led to %s, want the session's provider dev; page: %s", at, body(t, form))
 	}
 }
 
-func TestPageForAnIngressOffersOnlyWhatIsValid(t *testing.T) {
+func TestForwardAuthStepUpPageValidatesParameters(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	u := mesh.user()
 	at := mesh.url("eu", "billing", "/.iapmesh/step_up?")
+
 	shown := u.get(at + "rd=%2Fx%3Fy&step_up=acr%3DCall-555-1234&step_up=mfa")
 	text := body(t, shown)
 	words, _, _ := strings.Cut(text, "<a ")
 	if !strings.Contains(text, "sign_in?rd=%2Fx%3Fy&amp;step_up=mfa") || strings.Contains(words, "555") {
-		t.Errorf("the page lacks a link, or shows the text of its address: %s", text)
+		t.Errorf("want a step-up link on the page, and no text copied from the query; page: %s", text)
 	}
+
 	for _, query := range []string{"rd=/x", "rd=/x&step_up=other", "rd=//evil.example/&step_up=mfa",
 		"rd=https://evil.example/&step_up=mfa", "rd=/public&step_up=mfa"} {
-		mesh.refused(u.get(at+query), http.StatusBadRequest, "This link is not valid")
+		mesh.expectPage(u.get(at+query), http.StatusBadRequest, "This link is not valid")
 	}
-	mesh.refused(u.get(mesh.stepUpURL("all")), http.StatusBadRequest, "This link is not valid")
+	mesh.expectPage(u.get(mesh.stepUpURL("all")), http.StatusBadRequest, "This link is not valid")
 	if len(u.hops) > 0 {
-		t.Errorf("the browser was redirected: %v", u.hops)
+		t.Errorf("redirects = %v, want none", u.hops)
 	}
 }
 
-func TestPortalListsWhatAStepUpOpens(t *testing.T) {
+func TestPortalListsRoutesAccessibleAfterStepUp(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	mesh.apply(strings.NewReplacer("[dev/engineering]", "[dev/engineering], mfa: 1h", "[dev/finance]",
 		"[dev/nobody], mfa: 1h").Replace(mesh.yaml()))
 	text := body(t, mesh.user().signIn(mesh.url("eu", "auth", "/.iapmesh/sign_in?provider=dev"), ana))
 	if !strings.Contains(text, "billing.localhost") || strings.Contains(text, "wiki.localhost") {
-		t.Errorf("want billing, and not wiki: %s", text)
+		t.Errorf("want the portal to list billing but not wiki; page: %s", text)
 	}
 }

@@ -9,11 +9,12 @@ import (
 	"github.com/iapmesh/iapmesh/node/login"
 )
 
-func TestASignInLinkLeadsToNoStranger(t *testing.T) {
+func TestSignInLinkRejectsOpenRedirects(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	u := mesh.user()
 	u.stopAt("/authorize")
+
 	for name, rd := range map[string]string{
 		"another host":               "https://evil.example/",
 		"plain http":                 "http://billing.localhost/",
@@ -50,12 +51,13 @@ func TestASignInLinkLeadsToNoStranger(t *testing.T) {
 		page := u.get(mesh.url("eu", "billing", "/.iapmesh/sign_in?rd="+url.QueryEscape(rd)))
 		if page.StatusCode != http.StatusBadRequest {
 			location, _ := page.Location()
-			t.Errorf("%s: %q leads on with %d to %v", name, rd, page.StatusCode, location)
+			t.Errorf("%s: sign-in link with rd=%q returned status %d and location %v, want 400",
+				name, rd, page.StatusCode, location)
 		}
 	}
 }
 
-func TestASignInLinkLeadsBackToItsTarget(t *testing.T) {
+func TestSignInLinkReturnsToItsTarget(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	for name, test := range map[string]struct{ rd, want string }{
@@ -71,21 +73,22 @@ func TestASignInLinkLeadsBackToItsTarget(t *testing.T) {
 			u := mesh.user()
 			page := u.get(mesh.url("eu", "billing", "/.iapmesh/sign_in?rd="+url.QueryEscape(test.rd)))
 			if strings.Contains(test.want, "wiki") {
-				page = u.get(mesh.chosen(page, "dev"))
+				page = u.get(mesh.providerLink(page, "dev"))
 			}
+
 			page, err := u.submit(page, ana)
 			if err != nil {
 				t.Fatal(err)
 			}
-			mesh.greeted(page)
+			mesh.expectSignedIn(page)
 			if got := page.Request.URL.String(); got != test.want {
-				t.Errorf("arrived at %s, want %s", got, test.want)
+				t.Errorf("the sign-in ended at %s, want %s", got, test.want)
 			}
 		})
 	}
 }
 
-func TestTheHostHeaderIsTakenApartOneWay(t *testing.T) {
+func TestSplitHostNormalizesOrRejectsHostHeader(t *testing.T) {
 	t.Parallel()
 	for in, want := range map[string]string{
 		"a.example": "a.example ", "A.Example.": "a.example ", "a.example:443": "a.example ",
@@ -96,7 +99,7 @@ func TestTheHostHeaderIsTakenApartOneWay(t *testing.T) {
 	} {
 		host, port, ok := login.SplitHost(in)
 		if got := host + " " + port; ok != (want != "") || ok && got != want {
-			t.Errorf("%q: %q, %v", in, got, ok)
+			t.Errorf("SplitHost(%q) = %q, %v, want %q (rejected if that is empty)", in, got, ok, want)
 		}
 	}
 }
@@ -113,28 +116,34 @@ func FuzzReturnAddress(f *testing.F) {
 		if err != nil {
 			return
 		}
+
 		u, err := url.Parse(out)
 		if err != nil {
-			t.Fatalf("%q: %q: %v", address, out, err)
+			t.Fatalf("ParseReturn(%q) = %q, which is not a valid URL: %v", address, out, err)
 		}
+
 		if u.Scheme != "https" || u.User != nil || u.Fragment != "" || u.Port() != "8443" ||
 			!strings.HasPrefix(u.Path, "/") || strings.HasPrefix(u.Path, "//") {
-			t.Errorf("%q leads to %q", address, out)
+			t.Errorf("ParseReturn(%q) = %q, want an https URL on port 8443 with a path that starts with one slash, and no user or fragment",
+				address, out)
 		}
 		if strings.ContainsAny(out, " \t\r\n\\\x00#") {
-			t.Errorf("%q leads to %q, which browsers read in their own way", address, out)
+			t.Errorf("ParseReturn(%q) = %q, want no whitespace, backslash, NUL or #, which browsers parse differently",
+				address, out)
 		}
 		if host, _, ok := login.SplitHost(u.Host); !ok || strings.HasPrefix(address, "/") &&
 			host != "billing.localhost" {
-			t.Errorf("%q leads to host %q", address, u.Host)
+			t.Errorf("ParseReturn(%q) has the host %q, want a valid host, and the current one for a relative address",
+				address, u.Host)
 		}
+
 		again, err := login.ParseReturn(u.Hostname(), u.RequestURI(), ":8443")
 		if err != nil {
-			t.Fatalf("%q: read again: %v", out, err)
+			t.Fatalf("ParseReturn rejects its own output %q: %v", out, err)
 		}
 		if v, err := url.Parse(again); err != nil || v.Host != u.Host || v.Path != u.Path ||
 			v.RawQuery != u.RawQuery {
-			t.Errorf("%q: read again %q: %v", out, again, err)
+			t.Errorf("parsing the output %q again gives %q (error %v), want the same host, path and query", out, again, err)
 		}
 	})
 }

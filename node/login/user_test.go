@@ -15,34 +15,36 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev"
 )
 
-// user is a person's browser. Before each redirect it asks steer, which may change the address, or stop
-// there.
+// user is a simulated user's browser. It calls onRedirect before each redirect, which may change the target
+// URL or stop the browser there.
 type user struct {
 	*dev.Browser
-	mesh  *testMesh
-	hops  []string
-	steer func(*url.URL) error
+	mesh       *testMesh
+	hops       []string
+	onRedirect func(*url.URL) error
 }
 
 func (mesh *testMesh) user() *user {
 	u := &user{Browser: dev.NewBrowser(dev.Config{CA: mesh.authority.Pool(), Dial: (&net.Dialer{}).DialContext}),
 		mesh: mesh}
 	u.Client.Transport.(*http.Transport).TLSHandshakeTimeout = 0
+
 	rules := u.Client.CheckRedirect
 	u.Client.CheckRedirect = func(r *http.Request, via []*http.Request) error {
-		if u.steer != nil {
-			if err := u.steer(r.URL); err != nil {
+		if u.onRedirect != nil {
+			if err := u.onRedirect(r.URL); err != nil {
 				return err
 			}
 		}
 		u.hops = append(u.hops, r.URL.Host+r.URL.Path)
 		return rules(r, via)
 	}
+
 	mesh.t.Cleanup(u.Client.CloseIdleConnections)
 	return u
 }
 
-// hostsAndPaths are the last n redirects, without ports and the end that all hosts have.
+// hostsAndPaths returns the last n redirect targets, without the port and the ".localhost" suffix.
 func (u *user) hostsAndPaths(n int) []string {
 	var out []string
 	for _, hop := range u.hops[max(len(u.hops)-n, 0):] {
@@ -53,9 +55,10 @@ func (u *user) hostsAndPaths(n int) []string {
 	return out
 }
 
-// stopAt makes the browser stop before it follows a redirect to path, which it does with the next visit.
+// stopAt makes the browser stop before it follows a redirect to path. This applies until followRedirects is
+// called.
 func (u *user) stopAt(path string) {
-	u.steer = func(to *url.URL) error {
+	u.onRedirect = func(to *url.URL) error {
 		if to.Path == path {
 			return http.ErrUseLastResponse
 		}
@@ -63,8 +66,8 @@ func (u *user) stopAt(path string) {
 	}
 }
 
-// goOn lets the browser follow redirects again.
-func (u *user) goOn() { u.steer = nil }
+// followRedirects undoes stopAt, so that the browser follows all redirects again.
+func (u *user) followRedirects() { u.onRedirect = nil }
 
 func (u *user) get(address string) *http.Response {
 	u.mesh.t.Helper()
@@ -84,15 +87,16 @@ func (u *user) signIn(address, username string) *http.Response {
 	return page
 }
 
-// ticketURL signs in, and stops where the browser would hand in its ticket.
+// ticketURL signs in and returns the hand-off URL that contains the ticket, without visiting it.
 func (u *user) ticketURL(address, username string) string {
 	u.mesh.t.Helper()
 	u.stopAt(handoffPath)
-	defer u.goOn()
+	defer u.followRedirects()
 	page := u.signIn(address, username)
 	location, err := page.Location()
 	if err != nil || location.Path != handoffPath {
-		u.mesh.t.Fatalf("no ticket: %d %s: %v", page.StatusCode, body(u.mesh.t, page), err)
+		u.mesh.t.Fatalf("the sign-in ended with status %d and page %s (location error %v), want a redirect to the hand-off URL",
+			page.StatusCode, body(u.mesh.t, page), err)
 	}
 	return location.String()
 }
@@ -107,29 +111,35 @@ func body(t testing.TB, r *http.Response) string {
 	return string(b)
 }
 
-// greeted is what the application said; it fails if anybody else answered.
-func (mesh *testMesh) greeted(page *http.Response) greeting {
+// expectSignedIn checks that the response came from the test application, and returns the identity that the
+// application reported.
+func (mesh *testMesh) expectSignedIn(page *http.Response) identityEcho {
 	mesh.t.Helper()
-	var g greeting
+	var g identityEcho
 	if page.StatusCode != http.StatusOK || json.Unmarshal([]byte(body(mesh.t, page)), &g) != nil {
-		mesh.t.Fatalf("%s answers %d, not the application: %s", page.Request.URL, page.StatusCode, body(mesh.t, page))
+		mesh.t.Fatalf("%s returned status %d, want 200 with the application's JSON response; body: %s",
+			page.Request.URL, page.StatusCode, body(mesh.t, page))
 	}
 	return g
 }
 
-// refused fails unless the page is ours, of that status and with that text.
-func (mesh *testMesh) refused(page *http.Response, status int, text string) {
+// expectPage checks that the response is one of the mesh's own pages, with the given status and text. For
+// an error status, it also checks that the denial was audited.
+func (mesh *testMesh) expectPage(page *http.Response, status int, text string) {
 	mesh.t.Helper()
 	if page.StatusCode != status || !strings.Contains(body(mesh.t, page), text) {
-		mesh.t.Errorf("%s answers %d: %s, want %d with %q", page.Request.URL.Path, page.StatusCode, body(mesh.t, page),
-			status, text)
+		mesh.t.Errorf("%s returned status %d with page %s, want %d with %q",
+			page.Request.URL.Path, page.StatusCode, body(mesh.t, page), status, text)
 	}
+
 	if got := page.Header.Get("Content-Security-Policy"); !strings.HasPrefix(got, "default-src 'none'") {
-		mesh.t.Errorf("policy of the page: %q", got)
+		mesh.t.Errorf("the page's Content-Security-Policy = %q, want it to begin with default-src 'none'", got)
 	}
+
 	if status >= http.StatusBadRequest && !slices.ContainsFunc(slices.Concat(mesh.failures.all(), mesh.auditLog.all()), func(r audit.Record) bool {
 		return r.Decision == audit.Deny && r.Status == status && r.Reason != ""
 	}) {
-		mesh.t.Errorf("no record says why %s answers %d", page.Request.URL.Path, status)
+		mesh.t.Errorf("%s returned status %d, but there is no audit record of the denial with a reason",
+			page.Request.URL.Path, status)
 	}
 }

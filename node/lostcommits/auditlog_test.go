@@ -18,19 +18,19 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// recordedStatus is an aggregator that says what a test wants.
-type recordedStatus struct {
+// fakeAggregator is an audit aggregator that returns canned responses.
+type fakeAggregator struct {
 	iapmeshv1.AuditServiceClient
 	queried []*iapmeshv1.QueryResponse
 	fetched []*iapmeshv1.FetchResponse
 }
 
-type told[M any] struct {
+type cannedStream[M any] struct {
 	grpc.ClientStream
 	left []*M
 }
 
-func (s *told[M]) Recv() (*M, error) {
+func (s *cannedStream[M]) Recv() (*M, error) {
 	if len(s.left) == 0 {
 		return nil, io.EOF
 	}
@@ -39,27 +39,28 @@ func (s *told[M]) Recv() (*M, error) {
 	return m, nil
 }
 
-func (t recordedStatus) Query(
+func (t fakeAggregator) Query(
 	context.Context, *iapmeshv1.QueryRequest, ...grpc.CallOption,
 ) (grpc.ServerStreamingClient[iapmeshv1.QueryResponse], error) {
-	return &told[iapmeshv1.QueryResponse]{left: t.queried}, nil
+	return &cannedStream[iapmeshv1.QueryResponse]{left: t.queried}, nil
 }
 
-func (t recordedStatus) Fetch(
+func (t fakeAggregator) Fetch(
 	context.Context, *iapmeshv1.FetchRequest, ...grpc.CallOption,
 ) (grpc.ServerStreamingClient[iapmeshv1.FetchResponse], error) {
-	return &told[iapmeshv1.FetchResponse]{left: t.fetched}, nil
+	return &cannedStream[iapmeshv1.FetchResponse]{left: t.fetched}, nil
 }
 
-// An aggregator that was taken over could otherwise shut everybody out, by records in the name of control
-// nodes.
-func TestALeaderBelievesOnlyWhatControlNodesHaveSigned(t *testing.T) {
+// The leader must verify signatures. Otherwise a compromised aggregator could lock everyone out by forging
+// revocation records in the name of control nodes.
+func TestLeaderRestoresOnlyDenialsSignedByControlNodes(t *testing.T) {
 	t.Parallel()
 	begun := time.Now().Add(-time.Hour).Truncate(time.Millisecond)
 	run := audit.Run(uint64(begun.UnixMilli())<<16 | 7)
 	key, thief := ed25519.NewKeyFromSeed(make([]byte,
 		32)), ed25519.NewKeyFromSeed([]byte(strings.Repeat("x", 32)))
 	began := txn.Inherited{Revision: revision.Revision{Epoch: 1, Term: 9, Index: 40}, Since: time.Now()}
+
 	record := func(at string) []byte {
 		r := audit.Record{
 			Kind: audit.KindRevocation, Time: begun.Add(time.Second), Actor: audit.Actor{Subject: "admin/ana"},
@@ -67,8 +68,9 @@ func TestALeaderBelievesOnlyWhatControlNodesHaveSigned(t *testing.T) {
 		}
 		return r.AppendJSON(nil)
 	}
+
 	for name, tc := range map[string]struct {
-		signed, shown []byte // what the checkpoint covers, and what the aggregator shows
+		signed, shown []byte // the record that the checkpoint covers, and the record that the aggregator returns
 		by            ed25519.PrivateKey
 		denials       int
 	}{
@@ -80,7 +82,7 @@ func TestALeaderBelievesOnlyWhatControlNodesHaveSigned(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			auditLog := recordedStatus{queried: []*iapmeshv1.QueryResponse{
+			auditLog := fakeAggregator{queried: []*iapmeshv1.QueryResponse{
 				{Id: audit.ID{Node: "n-control", Run: run.String()}.String(), Record: tc.shown},
 			}}
 			frame := audit.AppendFrame(nil, audit.Frame{Run: run, Body: tc.shown})
@@ -101,21 +103,24 @@ func TestALeaderBelievesOnlyWhatControlNodesHaveSigned(t *testing.T) {
 					Node: "n-control", Run: run.String(), Part: &iapmeshv1.FetchResponse_Checkpoint{Checkpoint: note},
 				})
 			}
+
 			writer := &audit.Writer{Node: "n-control", Control: true}
 			public := key.Public().(ed25519.PublicKey)
 			denials, err := lostcommits.RestoredDenials(t.Context(), auditLog, writer, public, began)
 			if err != nil || len(denials) != tc.denials {
-				t.Errorf("denials %v, %v; want %d", denials, err, tc.denials)
+				t.Errorf("RestoredDenials = %v, %v, want %d denials and no error", denials, err, tc.denials)
 			}
+
 			again, err := lostcommits.RestoredDenials(t.Context(), auditLog, writer, public, began, denials...)
 			if err != nil || len(again) > 0 {
-				t.Errorf("from a copy at another aggregator: %v, %v", again, err)
+				t.Errorf("RestoredDenials from a second aggregator's copy = %v, %v, want no further denials and no error",
+					again, err)
 			}
 		})
 	}
 }
 
-func TestWhichCommitsALeaderTakesForLost(t *testing.T) {
+func TestLostRangeFindsUnsettledLostCommits(t *testing.T) {
 	t.Parallel()
 	const lostTerm, keptTerm, ownTerm = 5, 8, 9
 	began := txn.Inherited{Revision: revision.Revision{Epoch: 1, Term: keptTerm, Index: 40}, Since: time.Now()}
@@ -124,6 +129,7 @@ func TestWhichCommitsALeaderTakesForLost(t *testing.T) {
 			return revision.Revision{Epoch: 1, Index: 20}, at.Term == lostTerm
 		},
 	}}
+
 	commit := func(term, index uint64, since time.Duration) audit.Record {
 		at := revision.Revision{Epoch: 1, Term: term, Index: index}
 		return audit.Record{Time: began.Since.Add(since), Revision: audit.Revision(at),
@@ -132,9 +138,11 @@ func TestWhichCommitsALeaderTakesForLost(t *testing.T) {
 	settling := func(r audit.Record, after, until string) audit.Record {
 		return r.With("action", "history.settle").With("after", after).With("until", until)
 	}
+
 	lost, kept := commit(lostTerm, 25, -time.Hour), commit(keptTerm, 30, -time.Minute)
 	own, early := commit(ownTerm, 45, time.Second), commit(1, 10, -2*time.Hour)
 	lostLater := commit(lostTerm, 26, -time.Minute)
+
 	for name, tc := range map[string]struct {
 		records []audit.Record
 		want    string
@@ -157,7 +165,7 @@ func TestWhichCommitsALeaderTakesForLost(t *testing.T) {
 				got = after.String() + " to " + until.String()
 			}
 			if got != tc.want {
-				t.Errorf("lost: %q, want %q", got, tc.want)
+				t.Errorf("range of lost commits = %q, want %q", got, tc.want)
 			}
 		})
 	}
@@ -173,7 +181,7 @@ func TestEarlierUnblockDoesNotRevokeSessionsAgain(t *testing.T) {
 	}
 
 	denials := lostcommits.ReplayedDenials(began,
-		record("revocation.lift", "dev/ana", 30), // the leader has this commit, and lacks the others
+		record("revocation.lift", "dev/ana", 30), // the leader has this commit, but not the next two
 		record("revoke.user", "dev/eve", 41),
 		record("revocation.lift", "dev/eve", 42))
 

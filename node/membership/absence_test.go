@@ -17,20 +17,21 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// oneChange is a store that has one state.
+// oneChange is a fake store whose Watch yields a single change.
 type oneChange store.Change
 
 func (c oneChange) Watch(context.Context, store.Revision) iter.Seq2[store.Change, error] {
 	return func(yield func(store.Change, error) bool) { yield(store.Change(c), nil) }
 }
 
-func TestWhenAViewIsTooOldForAllRoutes(t *testing.T) {
+func TestPrivateProxyRefusesAllRoutesWithOldView(t *testing.T) {
 	t.Parallel()
 	const day = keyring.ExpireAfter
 	public, private, err := ed25519.GenerateKey(nil)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	now, at := time.Now(), store.Revision{Epoch: 1, Index: 7}
 	for name, tc := range map[string]struct {
 		long, public, restarted, expired, renewed bool
@@ -58,12 +59,14 @@ func TestWhenAViewIsTooOldForAllRoutes(t *testing.T) {
 		if tc.renewed {
 			leaf.NotAfter = now.Add(day)
 		}
+
 		source := state.NewSource(oneChange{Revision: at, Reset: true, Entries: []store.Entry{
 			state.PutMesh(keyring.Mesh{ID: "m-1"}), state.PutNode(own), state.PutKey(key)}}, slog.New(slog.DiscardHandler))
 		presented, err := peer.NewIdentity(&tls.Certificate{Certificate: [][]byte{nil}, Leaf: leaf, PrivateKey: private})
 		if err != nil || source.Run(t.Context()) != nil || source.Load() == nil {
-			t.Fatal("no certificate, or no view: ", err)
+			t.Fatalf("set-up failed: want a certificate and a view (certificate error: %v)", err)
 		}
+
 		clock := func() time.Time { return now }
 		fresh := state.NewFreshness(source, clock)
 		fresh.Answered(now, at, tc.age)
@@ -74,13 +77,14 @@ func TestWhenAViewIsTooOldForAllRoutes(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		m := &Membership{Config: Config{Identity: &identity.Identity{Public: identity.Public{NodeID: own.ID}},
 			Presented: presented, Source: source, Freshness: fresh, Now: clock}}
 		if err := m.OldView(); (err != nil) != tc.refuses {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: OldView returned error %v, want an error = %v", name, err, tc.refuses)
 		}
 		if want := tc.long && tc.age >= day; m.absent(source.Load()) != want {
-			t.Errorf("%s: it believes the succession of CAs: %t", name, !want)
+			t.Errorf("%s: absent = %t, want %v", name, !want, want)
 		}
 	}
 }

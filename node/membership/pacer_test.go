@@ -7,7 +7,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/revision"
 )
 
-func TestTheQuestionsOfAllNodesAreSpread(t *testing.T) {
+func TestMembershipQueriesAreSpreadOverTime(t *testing.T) {
 	t.Parallel()
 	for nodes, want := range map[int]struct{ mostAtOnce, leastEach int }{
 		10: {10, 30}, 300: {300, 30}, 5_000: {600, 1}, 10_000: {600, 1},
@@ -23,24 +23,25 @@ func TestTheQuestionsOfAllNodesAreSpread(t *testing.T) {
 				}
 			}
 			if atOnce > want.mostAtOnce {
-				t.Errorf("%d of %d nodes ask after %s", atOnce, nodes, passed)
+				t.Errorf("%d of %d nodes query at once after %s, want at most %v", atOnce, nodes, passed, want.mostAtOnce)
 			}
 		}
+
 		for _, n := range asked {
 			if n < want.leastEach {
-				t.Fatalf("one of %d nodes has asked %d times in a minute", nodes, n)
+				t.Fatalf("one of %d nodes queried %d times in a minute, want at least %v", nodes, n, want.leastEach)
 			}
 		}
 	}
 }
 
-func TestNodesThatReceiveCommitsDoNotAsk(t *testing.T) {
+func TestNodesReceivingCommitsSkipMembershipQueries(t *testing.T) {
 	t.Parallel()
 	const nodes = 5_000
 	all, now := make([]queryPacer, nodes), time.Now()
 	served := revision.Revision{Epoch: 1, Index: 1}
 	asked := map[int]bool{}
-	look := func() (asking int) {
+	tick := func() (asking int) {
 		now = now.Add(searchEvery)
 		for i := range all {
 			all[i].observe(served, now)
@@ -52,23 +53,23 @@ func TestNodesThatReceiveCommitsDoNotAsk(t *testing.T) {
 		return asking
 	}
 
-	// The leader answers no report, but a commit arrives at every third look.
+	// The leader answers no reports, but a commit arrives on every third tick.
 	for i := range 60 {
 		if i%3 == 1 {
 			served.Index++
 		}
-		if asking := look(); asking > 0 {
-			t.Fatalf("%d nodes ask although they receive commits", asking)
+		if asking := tick(); asking > 0 {
+			t.Fatalf("%d nodes query although they receive commits, want 0", asking)
 		}
 	}
 
-	// The commits end. All nodes ask within a round, but not at once.
+	// After the commits stop, every node queries within one round, but not all at once.
 	for range (trustedFor + nodes*askPerNode) / searchEvery {
-		if asking := look(); asking > 600 {
-			t.Errorf("%d nodes ask at once", asking)
+		if asking := tick(); asking > 600 {
+			t.Errorf("%d nodes query at once, want at most 600", asking)
 		}
 	}
 	if len(asked) != nodes {
-		t.Errorf("%d of %d nodes have asked", len(asked), nodes)
+		t.Errorf("%d nodes have queried, want all %d", len(asked), nodes)
 	}
 }

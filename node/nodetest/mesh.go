@@ -261,7 +261,7 @@ func (m *Mesh) Cut(region string) { m.network.cut(m.In(region).config.Listen.Mes
 func (m *Mesh) Heal(region string) { m.network.heal(m.In(region).config.Listen.Mesh) }
 
 // SlowDown delays each new connection between a region and the others.
-func (m *Mesh) SlowDown(region string) { m.network.moveAway(m.In(region).config.Listen.Mesh) }
+func (m *Mesh) SlowDown(region string) { m.network.slowDown(m.In(region).config.Listen.Mesh) }
 
 // Advance moves the clock forward for nodes that are started afterwards.
 func (m *Mesh) Advance(d time.Duration) { m.offset.Add(int64(d)) }
@@ -293,7 +293,7 @@ func (m *Mesh) Now() time.Time { return m.now() }
 func (m *Mesh) OutlastSilence() {
 	m.t.Helper()
 	m.Drift(keyring.LiveWithin)
-	m.Eventually("every node that runs counts as live", func() bool {
+	m.Eventually("every running, connected node counts as live", func() bool {
 		status, err := m.TryStatus()
 		live := map[string]bool{}
 		for _, n := range status.GetNodes() {
@@ -360,10 +360,12 @@ func (r *Region) TryStart() error {
 	if err := r.start(); err != nil {
 		return err
 	}
+
 	r.mesh.Eventually(r.Name+" is ready or ended", func() bool { return !r.Running() || r.ready() })
 	if r.Running() {
 		return nil
 	}
+
 	err := r.ended
 	r.ended = nil // the test expects this error, so do not report it at cleanup
 	return err
@@ -406,7 +408,7 @@ func (r *Region) start() error {
 		<-over
 		var removed *membership.RemovedError // expected if the test removed the node
 		if err := r.ended; err != nil && !errors.Is(err, context.Canceled) && !errors.As(err, &removed) {
-			m.t.Errorf("node %s ended: %v", r.Name, err)
+			m.t.Errorf("node %s exited with an unexpected error: %v", r.Name, err)
 		}
 	}
 	m.t.Cleanup(r.stop)
@@ -468,7 +470,7 @@ func (m *Mesh) Eventually(what string, ok func() bool) {
 		slowest = fastPoll
 	}
 	if !poll(fastPoll, slowest, ok) {
-		m.t.Fatalf("%s: not within %s", what, Patience)
+		m.t.Fatalf("timed out waiting until %s (timeout %s)", what, Patience)
 	}
 }
 

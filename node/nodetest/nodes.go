@@ -31,7 +31,7 @@ func (m *Mesh) IssueKey(name string, adjust func(*iapmeshv1.IssueKeyRequest)) Ke
 	m.t.Helper()
 	secret := m.NewSecret()
 	m.Issue(name, secret.PublicKey(), adjust)
-	return m.keep(secret)
+	return m.writeKeyFile(secret)
 }
 
 // IssuePrivateKey issues a key for any number of private proxies of a region.
@@ -52,6 +52,7 @@ func (m *Mesh) Issue(
 	if adjust != nil {
 		adjust(req)
 	}
+
 	resp, err := try(m, iapmeshv1.KeyServiceClient.IssueKey, req)
 	key := resp.GetKey()
 	if id := keyring.KeyID(public); fault.CodeOf(err) == diag.ErrorAlreadyExists && diag.Key.In(err) == id {
@@ -85,7 +86,7 @@ func lookup[S, Req, Resp any](m *Mesh, what string, f method[S, Req, Resp], req 
 // RotateKey rotates a provisioning key and returns its successor.
 func (m *Mesh) RotateKey(id string) Key {
 	m.t.Helper()
-	return m.keep(m.RotateKeyWithGrace(id, 0))
+	return m.writeKeyFile(m.RotateKeyWithGrace(id, 0))
 }
 
 // RotateKeyWithGrace rotates a provisioning key with the given grace period, and returns the successor's
@@ -107,7 +108,7 @@ func (m *Mesh) RevokeKey(id string, cascade iapmeshv1.Cascade) {
 	m.AwaitRollout(rollout)
 }
 
-func (m *Mesh) keep(secret keyring.ProvisioningSecret) Key {
+func (m *Mesh) writeKeyFile(secret keyring.ProvisioningSecret) Key {
 	k := Key{ID: secret.ID(), File: filepath.Join(m.dir, secret.ID()+".key")}
 	m.must("write key "+k.ID, os.WriteFile(k.File, []byte(secret.String()), 0o600))
 	return k
@@ -255,7 +256,7 @@ func (r *Region) AwaitEnd() error {
 	case <-r.over:
 		return r.ended
 	case <-time.After(Patience):
-		r.mesh.t.Fatalf("%s: still runs after %s", r.Name, Patience)
+		r.mesh.t.Fatalf("node %s is still running after %s, want it to exit", r.Name, Patience)
 		return nil
 	}
 }

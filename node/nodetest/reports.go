@@ -33,6 +33,7 @@ func (m *Mesh) LogoutToken(sub, sid string, change func(claims map[string]any)) 
 	if change != nil {
 		change(claims)
 	}
+
 	token, err := m.services.provider.SignReport(claims)
 	m.must("sign a report", err)
 	return token
@@ -60,6 +61,7 @@ func (r *Region) report(method, path, contentType, bearer, content string) (stat
 	r.mesh.must("make a request", err)
 	req.Header.Set("Content-Type", contentType)
 	req.Header.Set("Authorization", "Bearer "+bearer)
+
 	resp, err := r.mesh.services.browser().Client.Do(req)
 	r.mesh.must("report to "+r.Name, err)
 	defer resp.Body.Close()
@@ -89,13 +91,13 @@ func (t *transmitter) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	case "/.well-known/ssf-configuration":
 		_ = json.NewEncoder(w).Encode(map[string]string{"issuer": t.issuer, "jwks_uri": t.issuer + "/keys"})
 	case "/poll":
-		var ask struct{ Ack []string }
-		if json.NewDecoder(r.Body).Decode(&ask) != nil || r.Header.Get("Authorization") != "Bearer "+clientSeed {
+		var pollRequest struct{ Ack []string }
+		if json.NewDecoder(r.Body).Decode(&pollRequest) != nil || r.Header.Get("Authorization") != "Bearer "+clientSeed {
 			w.WriteHeader(http.StatusUnauthorized)
 			return
 		}
 
-		for _, id := range ask.Ack {
+		for _, id := range pollRequest.Ack {
 			if t.unacked.Swap(nil) != nil {
 				t.acked <- id
 			}

@@ -183,11 +183,13 @@ func (m *Mesh) TryJoin(name, key string) (err error) {
 		c = m.config(name, len(m.order))
 		m.joiners[name] = c
 	}
+
 	c.Roles = []string{"proxy"}
 	c.Join = node.Join{
 		Addresses: []string{m.In(m.order[0]).config.Listen.Mesh},
 		Key:       node.Credential{File: filepath.Join(m.dir, key+".key")}, Timeout: node.Duration(5 * time.Second),
 	}
+
 	await(slowPoll, func() bool {
 		err = m.runUntilJoined(c)
 		return !fault.Is(err, fault.Unavailable) || fault.CodeOf(err) == diag.ErrorRestoreUnconfirmed
@@ -293,7 +295,8 @@ func (r *Region) Recover(reported ...keyring.Denial) (*bootstrap.Recovered, erro
 	ask := func(ctx context.Context, q bootstrap.Question) []keyring.Denial {
 		if q.Since.IsZero() || q.Since.After(r.mesh.now()) ||
 			slices.Contains(slices.Collect(maps.Values(q.Aggregators)), r.config.Listen.Mesh) || len(q.Control) == 0 {
-			r.mesh.t.Errorf("asked what was refused: %+v", q)
+			r.mesh.t.Errorf("Recover asked for denials with %+v, want a past Since, at least one control node, and only other nodes as aggregators",
+				q)
 		}
 		own, err := backup.Reported(ctx, nil,
 			backup.AuditLog{Store: q.Store, Since: q.Since, Revision: q.Revision, Writers: q.Control})
@@ -330,7 +333,7 @@ func (r *Region) Rebootstrap(s Snapshot, reported ...keyring.Denial) {
 	})
 	m.must("found the mesh anew", err)
 	if made.MeshID != m.created.MeshID {
-		m.t.Fatalf("mesh %s, want %s", made.MeshID, m.created.MeshID)
+		m.t.Fatalf("ID of the restored mesh = %s, want %s", made.MeshID, m.created.MeshID)
 	}
 	profile.UseRecovered(&m.created.Profile, made.Owner.Certificate, made.Owner.Roots)
 }

@@ -13,9 +13,9 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-// socket.io keeps what it knows of a client in one instance, which must get all requests of this client: also
-// its WebSocket, and those that reach the mesh at another node.
-func TestAffinity(t *testing.T) {
+// Applications such as socket.io keep a client's state in one instance, so that instance must get all of
+// the client's requests. This includes its WebSocket, and requests that enter the mesh at another node.
+func TestAffinityCookiePinsClientToOneUpstream(t *testing.T) {
 	t.Parallel()
 	var urls []string
 	instances := map[string]*httptest.Server{}
@@ -37,6 +37,7 @@ func TestAffinity(t *testing.T) {
 		defer s.Close()
 		instances[name], urls = s, append(urls, fmt.Sprintf("{url: %q}", s.URL))
 	}
+
 	route := fmt.Sprintf("---\nkind: Route\nname: chat\nhosts: [HOST]\nallow: [{anyone: true}]\nupstreams: [%s]\n",
 		strings.Join(urls, ", "))
 	mesh := newTestMesh(t, options{routes: strings.Replace(route, "HOST", "chat.example.com", 1) + "affinity: true\n" +
@@ -52,8 +53,10 @@ func TestAffinity(t *testing.T) {
 	cookies := first.Cookies()
 	if len(cookies) != 1 || !cookies[0].HttpOnly || !cookies[0].Secure || cookies[0].Path != "/" ||
 		cookies[0].SameSite != http.SameSiteLaxMode || !strings.HasPrefix(cookies[0].Name, session.CookiePrefix) {
-		t.Fatalf("cookies: %v", first.Header["Set-Cookie"])
+		t.Fatalf("Set-Cookie = %v, want one affinity cookie that is HttpOnly, Secure, SameSite=Lax and for path /",
+			first.Header["Set-Cookie"])
 	}
+
 	instance := first.Header.Get("X-Instance")
 	for i := range 30 {
 		r := mesh.request(http.MethodGet, "chat.example.com", "/", cookies[0])
@@ -66,14 +69,14 @@ func TestAffinity(t *testing.T) {
 		}
 		res := mesh.do(r)
 		if res.Header.Get("X-Instance") != instance || len(res.Cookies()) != 0 || strings.Contains(res.body, "iapmesh") {
-			t.Fatalf("request %d: %s, not %s; cookies %v, the application got %s", i, res.Header.Get("X-Instance"), instance,
-				res.Header["Set-Cookie"], res.body)
+			t.Fatalf("request %d went to instance %s, want %s; Set-Cookie = %v, want none; the application got the cookies %s, want none of the mesh's",
+				i, res.Header.Get("X-Instance"), instance, res.Header["Set-Cookie"], res.body)
 		}
 	}
 
 	for name, tc := range map[string]struct {
 		host, path, value string
-		want              int // cookies
+		want              int // expected number of Set-Cookie headers
 	}{
 		"a route without affinity":    {"plain.example.com", "/", "", 0},
 		"a shared cache may keep it":  {"chat.example.com", "/public", "", 0},
@@ -84,20 +87,23 @@ func TestAffinity(t *testing.T) {
 		c := *cookies[0]
 		c.Value = tc.value
 		if got := mesh.get(tc.host, tc.path, &c); got.StatusCode != http.StatusOK || len(got.Cookies()) != tc.want {
-			t.Errorf("%s: %d, cookies %v", name, got.StatusCode, got.Header["Set-Cookie"])
+			t.Errorf("%s: got status %d with Set-Cookie %v, want 200 and %v cookies",
+				name, got.StatusCode, got.Header["Set-Cookie"], tc.want)
 		}
 	}
 
-	// The instance ends. The client gets another one, and stays there.
+	// When its instance stops, the client is moved to another instance and stays there.
 	instances[instance].Close()
 	moved := mesh.get("chat.example.com", "/", cookies[0])
 	next := moved.Header.Get("X-Instance")
 	if next == "" || next == instance || len(moved.Cookies()) != 1 {
-		t.Fatalf("%d %q, cookies %v", moved.StatusCode, next, moved.Header["Set-Cookie"])
+		t.Fatalf("after the instance stopped: got status %d from instance %q with Set-Cookie %v, want another instance and one new cookie",
+			moved.StatusCode, next, moved.Header["Set-Cookie"])
 	}
+
 	for range 10 {
 		if got := mesh.get("chat.example.com", "/", moved.Cookies()[0]).Header.Get("X-Instance"); got != next {
-			t.Fatalf("%s, not %s", got, next)
+			t.Fatalf("request with the new cookie went to instance %s, want %s", got, next)
 		}
 	}
 }

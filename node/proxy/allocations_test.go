@@ -22,12 +22,13 @@ func TestRequestAllocations(t *testing.T) {
 	client := dialOneAtATime(t)
 	responses := bufio.NewReader(client.conns[0])
 
-	// Background work, cold caches and slow responses only add allocations, so the cheapest request counts.
+	// Background work, cold caches and slow responses can only add allocations, so the test uses the minimum
+	// over many requests.
 	allocations, size := uint64(math.MaxUint64), uint64(math.MaxUint64)
 	for range 1000 {
 		var before, after runtime.MemStats
 		runtime.ReadMemStats(&before)
-		if err := client.ask(client.conns[0], responses, 2); err != nil {
+		if err := client.sendRequests(client.conns[0], responses, 2); err != nil {
 			t.Fatal(err)
 		}
 		runtime.ReadMemStats(&after)

@@ -31,7 +31,8 @@ request_headers: {X-Scope-OrgID: finance, X-Debug: ""}
 allow: [{anyone: true}]
 `
 
-// byURL describes a request as nginx is told to, byParts as Caddy and Traefik do.
+// byURL returns the forward-auth headers with which nginx describes a request. byParts returns the headers
+// that Caddy and Traefik use.
 func byURL(method, host, uri string) map[string]string {
 	return map[string]string{"X-Original-Url": "https://" + host + uri, "X-Original-Method": method}
 }
@@ -41,8 +42,9 @@ func byParts(method, host, uri string) map[string]string {
 		"X-Forwarded-Method": method}
 }
 
-// ask asks about a request; more headers replace those of the description, and remove them if they are empty.
-func (mesh *testMesh) ask(as map[string]string, cookie *http.Cookie, more map[string]string) response {
+// forwardAuth sends a forward-auth request with the descriptive headers in as. Headers in more override
+// them, and an empty value removes a header.
+func (mesh *testMesh) forwardAuth(as map[string]string, cookie *http.Cookie, more map[string]string) response {
 	mesh.t.Helper()
 	r := mesh.request(http.MethodGet, "node-1.internal", "/oauth2/auth", cookie)
 	r.Header.Set("X-Forwarded-For", "203.0.113.9")
@@ -59,17 +61,18 @@ func (mesh *testMesh) ask(as map[string]string, cookie *http.Cookie, more map[st
 	return mesh.do(r)
 }
 
-func TestIngressAsksWhetherARequestMayPass(t *testing.T) {
+func TestForwardAuthAllowsOrDeniesDescribedRequest(t *testing.T) {
 	t.Parallel()
-	mesh := newTestMesh(t, options{routes: askRoutes, asking: "127.0.0.0/8"})
+	mesh := newTestMesh(t, options{routes: askRoutes, ingresses: "127.0.0.0/8"})
 	ana := mesh.ana()
 	staff, _ := mesh.signInAs("okta/staff")
 	page := map[string]string{"Accept": "text/html"}
+
 	for name, tc := range map[string]struct {
 		method, host, uri string
 		cookie            *http.Cookie
 		more              map[string]string
-		parts, url        int // what is answered to each form
+		parts, url        int // the expected status for each header style: byParts and byURL
 	}{
 		"a user with access":             {"GET", "billing.example.com", "/a?b=1", ana, nil, 200, 200},
 		"with a port":                    {"GET", "billing.example.com:8443", "/", ana, nil, 200, 200},
@@ -105,29 +108,32 @@ func TestIngressAsksWhetherARequestMayPass(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			if res := mesh.ask(byParts(tc.method, tc.host, tc.uri), tc.cookie, tc.more); res.StatusCode != tc.parts {
-				t.Errorf("by parts: %d, want %d: %s", res.StatusCode, tc.parts, res.body)
+			if res := mesh.forwardAuth(byParts(tc.method, tc.host, tc.uri), tc.cookie, tc.more); res.StatusCode != tc.parts {
+				t.Errorf("forward auth with X-Forwarded-* headers: status = %d, want %d: %s", res.StatusCode, tc.parts, res.body)
 			}
-			res := mesh.ask(byURL(tc.method, tc.host, tc.uri), tc.cookie, tc.more)
+
+			res := mesh.forwardAuth(byURL(tc.method, tc.host, tc.uri), tc.cookie, tc.more)
 			if res.StatusCode != tc.url {
-				t.Errorf("by URL: %d, want %d: %s", res.StatusCode, tc.url, res.body)
+				t.Errorf("forward auth with X-Original-Url: status = %d, want %d: %s", res.StatusCode, tc.url, res.body)
 			}
+
 			to, want := res.Header.Get("Location"), ""
 			if tc.parts == http.StatusFound {
 				want = "/.iapmesh/sign_in?rd=%2Fa%3Fb%3D1%26c"
 			}
 			if to != want {
-				t.Errorf("by URL: sign in at %q, want %q", to, want)
+				t.Errorf("forward auth with X-Original-Url: Location = %q, want %q", to, want)
 			}
 		})
 	}
 }
 
-func TestDescriptionsMustBeCompleteAndOfOneForm(t *testing.T) {
+func TestForwardAuthRejectsIncompleteOrMixedHeaders(t *testing.T) {
 	t.Parallel()
-	mesh := newTestMesh(t, options{routes: askRoutes, asking: "127.0.0.0/8"})
+	mesh := newTestMesh(t, options{routes: askRoutes, ingresses: "127.0.0.0/8"})
 	ana := mesh.ana()
 	parts, url := byParts("GET", "open.example.com", "/"), byURL("GET", "open.example.com", "/")
+
 	for name, tc := range map[string]struct {
 		as, more map[string]string
 		want     int
@@ -145,88 +151,93 @@ func TestDescriptionsMustBeCompleteAndOfOneForm(t *testing.T) {
 		"a URL by http":    {url, map[string]string{"X-Original-Url": "http://open.example.com/"}, 403},
 		"two URLs":         {url, map[string]string{"X-Original-Url": "https://open.example.com/\nhttps://open.example.com/"}, 400},
 		"a method, no URL": {url, map[string]string{"X-Original-Url": ""}, 400},
-		// What the user sent by the form that the ingress does not use.
+		// The user adds headers in the style that the ingress does not use.
 		"a claimed URL":    {byParts("GET", "wiki.example.com", "/private"), url, 403},
 		"a claimed path":   {byURL("GET", "wiki.example.com", "/private"), map[string]string{"X-Forwarded-Uri": "/public/x"}, 403},
 		"a claimed method": {byURL("POST", "wiki.example.com", "/pages/x"), map[string]string{"X-Forwarded-Method": "GET"}, 403},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			if res := mesh.ask(tc.as, ana, tc.more); res.StatusCode != tc.want || res.Header.Get("Cookie") != "" {
-				t.Errorf("%d, want %d: %s", res.StatusCode, tc.want, res.body)
+			if res := mesh.forwardAuth(tc.as, ana, tc.more); res.StatusCode != tc.want || res.Header.Get("Cookie") != "" {
+				t.Errorf("forward auth: status = %d, want %d without a Cookie header: %s", res.StatusCode, tc.want, res.body)
 			}
 		})
 	}
 }
 
-func TestIngressLearnsWhatTheApplicationIsTold(t *testing.T) {
+func TestForwardAuthReturnsHeadersForApplication(t *testing.T) {
 	t.Parallel()
-	mesh := newTestMesh(t, options{routes: askRoutes, asking: "127.0.0.0/8"})
+	mesh := newTestMesh(t, options{routes: askRoutes, ingresses: "127.0.0.0/8"})
 	claimed := map[string]string{"X-Request-Id": "mine", "X-Forwarded-User": "eva@example.com", "X-Iapmesh-Jwt-Assertion": "forged",
 		"X_Iapmesh_Jwt_Assertion": "forged", "X-Rewrite-Url": "/admin", "Proxy-Authorization": "Basic YTpi", "X-Mine": "kept"}
 	cookie := map[string]string{"Cookie": "a=1; __Host-iapmesh_session=" + mesh.ana().Value + "; b=2"}
 	maps.Copy(cookie, claimed)
-	h := mesh.ask(byParts("GET", "billing.example.com", "/invoices?id=7"), nil, cookie).Header
+
+	h := mesh.forwardAuth(byParts("GET", "billing.example.com", "/invoices?id=7"), nil, cookie).Header
 	direct := mesh.get("billing.example.com", "/", mesh.ana()).echo(t).Headers
 	for _, name := range []string{"X-Forwarded-User", "X-Forwarded-Groups", "X-Acme-Subject", "Remote-Name"} {
 		if h.Get(name) == "" || h.Get(name) != direct.Get(name) {
-			t.Errorf("%s %q, want %q", name, h.Get(name), direct.Get(name))
+			t.Errorf("forward-auth header %s = %q, want %q as in a proxied request", name, h.Get(name), direct.Get(name))
 		}
 	}
+
 	for _, name := range []string{"X-Iapmesh-Jwt-Assertion", "Cf-Access-Jwt-Assertion"} {
 		if strings.Count(h.Get(name), ".") != 2 {
-			t.Errorf("%s: %q", name, h.Get(name))
+			t.Errorf("forward-auth header %s = %q, want a JWT", name, h.Get(name))
 		}
 	}
+
 	for name, want := range map[string]string{"Cookie": "a=1; b=2", "X-Forwarded-For": "203.0.113.9",
 		"X-Forwarded-Host": "billing.example.com", "X-Forwarded-Proto": "https", "X-Iapmesh-Region": "eu-west",
 		"X_iapmesh_jwt_assertion": "", "X-Rewrite-Url": "", "X-Forwarded-Uri": "", "Proxy-Authorization": ""} {
 		if got := h[name]; len(got) != 1 || got[0] != want {
-			t.Errorf("%s for the application: %q, want %q", name, got, want)
+			t.Errorf("forward-auth header %s = %q, want %q", name, got, want)
 		}
 	}
 	if got := h["X-Mine"]; got != nil {
-		t.Errorf("a header that stays as it is: %q", got)
+		t.Errorf("the forward-auth response has X-Mine = %q, want unrelated headers left out", got)
 	}
-	r := mesh.kind("decision", 1)[0]
+
+	r := mesh.awaitRecords("decision", 1)[0]
 	if r.Route != "billing" || r.Host != "billing.example.com" || r.Path != "/invoices" || r.Method != "GET" ||
 		r.SourceIP != "203.0.113.9" || r.Actor.Email != "ana@example.com" || r.Destination != "127.0.0.1" ||
 		r.RequestID == "mine" || r.RequestID != h.Get("X-Request-Id") {
-		t.Errorf("recorded %+v", r)
+		t.Errorf("decision record = %+v, want the described request, with the mesh's own request ID", r)
 	}
 
-	// The application does not get a program's token, but its own credentials.
+	// The mesh's own token is removed from Authorization, but the application's credentials pass through.
 	for host, tc := range map[string]struct{ sent, want string }{
 		"billing.example.com": {"Bearer " + mesh.ana().Value, ""}, "open.example.com": {"Basic YTpi", "Basic YTpi"},
 	} {
-		res := mesh.ask(byParts("GET", host, "/"), nil, map[string]string{"Authorization": tc.sent})
+		res := mesh.forwardAuth(byParts("GET", host, "/"), nil, map[string]string{"Authorization": tc.sent})
 		if got := res.Header.Get("Authorization"); got != tc.want || res.StatusCode != http.StatusOK {
-			t.Errorf("%s: %d, Authorization %q", host, res.StatusCode, got)
+			t.Errorf("forward auth for %s: status = %d with Authorization %q, want 200 with %q",
+				host, res.StatusCode, got, tc.want)
 		}
 	}
 
-	h = mesh.ask(byParts("GET", "logs.example.com", "/"), nil, map[string]string{"X-Debug": "1", "X_Scope_OrgID": "hr"}).Header
+	h = mesh.forwardAuth(byParts("GET", "logs.example.com", "/"), nil, map[string]string{"X-Debug": "1", "X_Scope_OrgID": "hr"}).Header
 	for name, want := range map[string]string{"X-Scope-Orgid": "finance", "X-Debug": "", "X_scope_orgid": ""} {
 		if got := h[name]; len(got) != 1 || got[0] != want {
-			t.Errorf("%s of the route: %q, want %q", name, got, want)
+			t.Errorf("header %s from the route's request_headers = %q, want %q", name, got, want)
 		}
 	}
 
-	// Where nobody is signed in, what the user claims is replaced, too.
-	h = mesh.ask(byParts("GET", "open.example.com", "/"), nil, claimed).Header
+	// Forged identity headers are cleared for anonymous requests too.
+	h = mesh.forwardAuth(byParts("GET", "open.example.com", "/"), nil, claimed).Header
 	if got, sent := h["X-Iapmesh-Jwt-Assertion"]; !sent || got[0] != "" {
-		t.Errorf("an assertion about nobody: %q", got)
+		t.Errorf("assertion header for an anonymous request = %q, want it present and empty", got)
 	}
 }
 
-// From any other address, the question is a request like others: of load balancers too, for they forward what
-// users send.
-func TestOnlyIngressesMayAsk(t *testing.T) {
+// A forward-auth request from any address but an ingress's is treated as an ordinary request. That includes
+// trusted load balancers, because they forward whatever users send.
+func TestForwardAuthIsOnlyForConfiguredIngresses(t *testing.T) {
 	t.Parallel()
 	for name, o := range map[string]options{
 		"no ingress":      {},
-		"another address": {asking: "10.0.0.0/8"},
-		"a load balancer": {asking: "10.0.0.0/8", trusted: "127.0.0.0/8"},
+		"another address": {ingresses: "10.0.0.0/8"},
+		"a load balancer": {ingresses: "10.0.0.0/8", trusted: "127.0.0.0/8"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -235,13 +246,15 @@ func TestOnlyIngressesMayAsk(t *testing.T) {
 			for name, value := range byURL("GET", "billing.example.com", "/") {
 				r.Header.Set(name, value)
 			}
+
 			res := mesh.do(r)
 			if saw := res.echo(t); saw.Path != "/oauth2/auth" || saw.Headers.Get("X-Original-Url") != "" ||
 				res.Header.Get("X-Iapmesh-Jwt-Assertion") != "" {
-				t.Errorf("the application saw %+v, the user %v", saw, res.Header)
+				t.Errorf("the application saw %+v and the client got the headers %v, want an ordinary proxied request without X-Original-Url, and no assertion for the client",
+					saw, res.Header)
 			}
-			if res := mesh.ask(byURL("GET", "billing.example.com", "/"), mesh.ana(), nil); res.StatusCode != 404 {
-				t.Errorf("at a host that is not the mesh's: %d", res.StatusCode)
+			if res := mesh.forwardAuth(byURL("GET", "billing.example.com", "/"), mesh.ana(), nil); res.StatusCode != 404 {
+				t.Errorf("forward-auth request to the node's own host name: status = %d, want 404", res.StatusCode)
 			}
 		})
 	}
@@ -249,65 +262,74 @@ func TestOnlyIngressesMayAsk(t *testing.T) {
 
 func TestRouteWithoutUpstreamServesOnlyIngresses(t *testing.T) {
 	t.Parallel()
-	mesh := newTestMesh(t, options{routes: askRoutes, asking: "10.0.0.0/8"})
+	mesh := newTestMesh(t, options{routes: askRoutes, ingresses: "10.0.0.0/8"})
 	if res := mesh.get("wiki.example.com", "/public/x", mesh.ana()); res.code() != "not_found" {
-		t.Errorf("%d %s", res.StatusCode, res.code())
+		t.Errorf("direct request to a route without upstreams = %d %s, want the code \"not_found\"",
+			res.StatusCode, res.code())
 	}
 }
 
-func TestIngressGetsNoYesWithoutARecordOrByAnOldView(t *testing.T) {
+func TestForwardAuthFailsOnStaleViewOrAuditFailure(t *testing.T) {
 	t.Parallel()
 	disk := &disk{}
 	var age atomic.Int64
-	mesh := newTestMesh(t, options{asking: "127.0.0.0/8", files: disk.open,
+	mesh := newTestMesh(t, options{ingresses: "127.0.0.0/8", files: disk.open,
 		routes: strings.Replace(routesYAML, "hosts: [billing", "max_staleness: 5s\nhosts: [billing", 1),
 		age:    func() (time.Duration, bool) { return time.Duration(age.Load()), true }})
-	asks := func() response { return mesh.ask(byParts("GET", "billing.example.com", "/"), mesh.ana(), nil) }
+	asks := func() response { return mesh.forwardAuth(byParts("GET", "billing.example.com", "/"), mesh.ana(), nil) }
+
 	if res := asks(); res.StatusCode != http.StatusOK {
-		t.Fatalf("%d %s", res.StatusCode, res.body)
+		t.Fatalf("forward auth with a fresh view = %d %s, want 200", res.StatusCode, res.body)
 	}
+
 	age.Store(int64(6 * time.Second))
 	if res := asks(); res.StatusCode != http.StatusServiceUnavailable || res.code() != "stale" {
-		t.Errorf("by an old view: %d %s", res.StatusCode, res.body)
+		t.Errorf("forward auth with a stale view = %d %s, want 503 \"stale\"", res.StatusCode, res.body)
 	}
+
 	age.Store(0)
 	disk.failing.Store(true)
 	if res := asks(); res.StatusCode != http.StatusServiceUnavailable || res.code() != "not_recorded" ||
 		res.Header.Get("X-Iapmesh-Jwt-Assertion") != "" {
-		t.Errorf("without a record: %d %s", res.StatusCode, res.body)
+		t.Errorf("forward auth with a failing disk = %d %s, want 503 \"not_recorded\" without an assertion",
+			res.StatusCode, res.body)
 	}
 }
 
-func TestIngressGetsARenewedTokenThatOneCookieHolds(t *testing.T) {
+func TestForwardAuthRenewsTokenOnlyIfOneCookieFits(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
-		groups int // of the user, besides finance
+		groups int // the number of the user's groups besides finance
 		want   bool
 	}{"few groups": {0, true}, "many groups": {150, false}} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			mesh := newTestMesh(t, options{asking: "127.0.0.0/8"})
+			mesh := newTestMesh(t, options{ingresses: "127.0.0.0/8"})
 			groups := []string{"okta/finance"}
 			for i := range tc.groups {
 				groups = append(groups, fmt.Sprintf("okta/%032d", i))
 			}
+
 			cookies, _ := mesh.renewable(40*time.Minute, nil, groups...)
 			sent := make([]string, len(cookies))
 			for i, c := range cookies {
 				sent[i] = c.Name + "=" + c.Value
 			}
-			res := mesh.ask(byURL("GET", "billing.example.com", "/"), nil, map[string]string{"Cookie": strings.Join(sent, "; ")})
+
+			res := mesh.forwardAuth(byURL("GET", "billing.example.com", "/"), nil, map[string]string{"Cookie": strings.Join(sent, "; ")})
 			if got := res.Header["Set-Cookie"]; res.StatusCode != http.StatusOK || (len(got) == 1) != tc.want || len(got) > 1 {
-				t.Errorf("%d, %d cookies", res.StatusCode, len(got))
+				t.Errorf("forward auth returned %d with %d cookies, want 200 with a single renewed cookie = %v",
+					res.StatusCode, len(got), tc.want)
 			}
 		})
 	}
 }
 
-func TestAnIngressMayCallAWebSocketWSS(t *testing.T) {
+func TestForwardAuthAcceptsWSSScheme(t *testing.T) {
 	t.Parallel()
-	mesh := newTestMesh(t, options{routes: askRoutes, asking: "127.0.0.0/8"})
+	mesh := newTestMesh(t, options{routes: askRoutes, ingresses: "127.0.0.0/8"})
 	parts, url := byParts("GET", "billing.example.com", "/ws"), byURL("GET", "billing.example.com", "/ws")
+
 	for name, tc := range map[string]struct {
 		as, more map[string]string
 		want     int
@@ -317,9 +339,10 @@ func TestAnIngressMayCallAWebSocketWSS(t *testing.T) {
 		"in a URL":        {url, map[string]string{"X-Original-Url": "WSS://billing.example.com/ws"}, 200},
 		"of another site": {parts, map[string]string{"X-Forwarded-Proto": "wss", "Origin": "https://evil.example"}, 403},
 	} {
-		res := mesh.ask(tc.as, mesh.ana(), tc.more)
+		res := mesh.forwardAuth(tc.as, mesh.ana(), tc.more)
 		if res.StatusCode != tc.want || tc.want == 200 && res.Header.Get("X-Forwarded-Proto") != "https" {
-			t.Errorf("%s: %d, want %d: %v", name, res.StatusCode, tc.want, res.Header)
+			t.Errorf("%s: status = %d, want %d, and X-Forwarded-Proto: https if allowed; headers: %v",
+				name, res.StatusCode, tc.want, res.Header)
 		}
 	}
 }

@@ -23,20 +23,24 @@ import (
 
 const connections = 32
 
-// short answers with 64 bytes.
-var short = http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+// smallResponse is an application that responds with 64 bytes.
+var smallResponse = http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 	w.Header().Set("Content-Length", "64")
 	_, _ = io.WriteString(w, strings.Repeat("x", 64))
 })
 
-// BenchmarkProxied has a budget of 20 µs. It measures the CPU time that iapmesh adds to a plain proxied
-// request (verify, decide, assert, record, durable before the answer). Cleartext HTTP/1.1, 64-byte
-// body, 32 connections; the application asked directly, plain and ours take turns, and the medians of ten
-// rounds are compared. Client and application are in the process and cost all the same: a plain proxy alone
-// takes plain less direct, and that is what added/proxy compares with. The machine's load stretches them
-// alike.
+// BenchmarkProxied measures the CPU time that iapmesh adds to a plain proxied request: verifying the
+// session, deciding, signing the assertion, and making the audit record durable before the response. The
+// budget is 20 µs.
+//
+// It uses cleartext HTTP/1.1, a 64-byte body and 32 connections. Three variants take turns: the application
+// called directly, a plain reverse proxy, and iapmesh. The medians of ten rounds are compared.
+//
+// The client and the application run in the same process and cost the same in every variant, so the cost of
+// a plain proxy alone is plain minus direct. The added/proxy metric is relative to that cost, because
+// machine load slows both down alike.
 func BenchmarkProxied(b *testing.B) {
-	mesh := newTestMesh(b, options{plain: true, app: short})
+	mesh := newTestMesh(b, options{plain: true, app: smallResponse})
 	cookie := mesh.ana()
 	target := &url.URL{Scheme: "http", Host: mesh.app.Listener.Addr().String()}
 	plain := httptest.NewServer(&httputil.ReverseProxy{
@@ -48,11 +52,12 @@ func BenchmarkProxied(b *testing.B) {
 
 	head := "Host: billing.example.com\r\nUser-Agent: bench\r\nAccept: */*\r\nAccept-Language: en\r\nCookie: " +
 		cookie.String() + "\r\n\r\n"
-	sides := map[string]*side{
-		"direct": dialSide(b, target.Host, connections, head),
-		"plain":  dialSide(b, plain.Listener.Addr().String(), connections, head),
-		"ours":   dialSide(b, mesh.server.Listener.Addr().String(), connections, head),
+	sides := map[string]*benchClient{
+		"direct": dialBenchClient(b, target.Host, connections, head),
+		"plain":  dialBenchClient(b, plain.Listener.Addr().String(), connections, head),
+		"ours":   dialBenchClient(b, mesh.server.Listener.Addr().String(), connections, head),
 	}
+
 	median := takeTurns(b, sides, "direct", "plain", "ours")
 	b.ReportMetric(median("direct"), "direct-cpu-µs")
 	b.ReportMetric(median("plain"), "plain-cpu-µs")
@@ -61,21 +66,23 @@ func BenchmarkProxied(b *testing.B) {
 	b.ReportMetric((median("ours")-median("plain"))/(median("plain")-median("direct")), "added/proxy")
 }
 
-// BenchmarkTokens compares requests of a user with a cookie, of a user with a token, and of services, like
-// BenchmarkProxied.
+// BenchmarkTokens compares the cost of a user's requests with a cookie, a user's requests with a token, and
+// requests from services. It uses the method of BenchmarkProxied.
 func BenchmarkTokens(b *testing.B) {
 	const host = "shop.example.com"
-	s := newServices(b, options{plain: true, app: short})
+	s := newServiceFixture(b, options{plain: true, app: smallResponse})
 	user := s.ana()
-	sides := map[string]*side{}
+
+	sides := map[string]*benchClient{}
 	for name, credential := range map[string]string{
 		"cookie": "Cookie: " + user.String(), "token": "Authorization: Bearer " + user.Value,
-		"password": "Authorization: " + basic(user.Value), "key": "Authorization: Bearer " + s.signed(host, s.now),
-		"platform": "Authorization: Bearer " + s.issued(host, "shop"),
+		"password": "Authorization: " + basic(user.Value), "key": "Authorization: Bearer " + s.keyToken(host, s.now),
+		"platform": "Authorization: Bearer " + s.platformToken(host, "shop"),
 	} {
-		sides[name] = dialSide(b, s.server.Listener.Addr().String(), connections, "Host: "+host+
+		sides[name] = dialBenchClient(b, s.server.Listener.Addr().String(), connections, "Host: "+host+
 			"\r\nUser-Agent: bench\r\nAccept: */*\r\nAccept-Language: en\r\n"+credential+"\r\n\r\n")
 	}
+
 	names := slices.Sorted(maps.Keys(sides))
 	median := takeTurns(b, sides, names...)
 	for _, name := range names {
@@ -83,17 +90,19 @@ func BenchmarkTokens(b *testing.B) {
 	}
 }
 
-// BenchmarkAnotherRegion compares requests to an application of this region and of another one, like
-// BenchmarkProxied: by CPU time, both nodes together, and by the time until the answer with one connection.
+// BenchmarkAnotherRegion compares requests to an application in the same region and in another region,
+// using the method of BenchmarkProxied. It reports the CPU time of both nodes together, and the latency
+// over a single connection.
 func BenchmarkAnotherRegion(b *testing.B) {
-	mesh := newFarMesh(b, options{plain: true, app: short, routes: farRoutesYAML + strings.NewReplacer("billing", "here",
+	mesh := newFarMesh(b, options{plain: true, app: smallResponse, routes: farRoutesYAML + strings.NewReplacer("billing", "here",
 		", region: us-east", "").Replace(farRoutesYAML[:strings.LastIndex(farRoutesYAML, "---")])}, "us")
-	sides, alone := map[string]*side{}, map[string]*side{}
+	sides, alone := map[string]*benchClient{}, map[string]*benchClient{}
 	for name, host := range map[string]string{"here": "here.example.com", "there": "billing.example.com"} {
 		head := "Host: " + host + "\r\nUser-Agent: bench\r\nAccept: */*\r\nCookie: " + mesh.ana().String() + "\r\n\r\n"
-		sides[name] = dialSide(b, mesh.server.Listener.Addr().String(), connections, head)
-		alone[name] = dialSide(b, mesh.server.Listener.Addr().String(), 1, head)
+		sides[name] = dialBenchClient(b, mesh.server.Listener.Addr().String(), connections, head)
+		alone[name] = dialBenchClient(b, mesh.server.Listener.Addr().String(), 1, head)
 	}
+
 	median := takeTurns(b, sides, "here", "there")
 	times := map[string][]float64{}
 	for range 1000 {
@@ -103,6 +112,7 @@ func BenchmarkAnotherRegion(b *testing.B) {
 			times[name] = append(times[name], float64(time.Since(began).Nanoseconds())/1000)
 		}
 	}
+
 	for name := range alone {
 		slices.Sort(times[name])
 		b.ReportMetric(median(name), name+"-cpu-µs")
@@ -110,18 +120,20 @@ func BenchmarkAnotherRegion(b *testing.B) {
 	}
 }
 
-// BenchmarkTracing compares requests with tracing off, with tracing on but not sampled, and sampled, like
-// BenchmarkProxied. The allocations are those of the whole process: client, node, application, and the export
-// to a collector that only reads.
-// Run it with -benchtime 4000x. Allocations are more reliable than CPU time.
+// BenchmarkTracing compares requests with tracing off, on but not sampled, and sampled, using the method of
+// BenchmarkProxied. Allocations are counted for the whole process: the client, the node, the application,
+// and the export to a collector that discards the data.
+//
+// Run it with -benchtime 4000x. The allocation counts are more reliable than the CPU time.
 func BenchmarkTracing(b *testing.B) {
 	collector := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
 		_, _ = io.Copy(io.Discard, r.Body)
 	}))
 	b.Cleanup(collector.Close)
-	sides := map[string]*side{}
+
+	sides := map[string]*benchClient{}
 	for name, ratio := range map[string]float64{"off": -1, "unsampled": 0, "sampled": 1} {
-		o := options{plain: true, app: short}
+		o := options{plain: true, app: smallResponse}
 		if ratio >= 0 {
 			o.tracer = tracing.New(tracing.Config{OTLP: collector.URL, SampleRatio: ratio}, tracing.Node{})
 		}
@@ -129,9 +141,10 @@ func BenchmarkTracing(b *testing.B) {
 		if o.tracer != nil {
 			mesh.run(o.tracer.Run)
 		}
-		sides[name] = dialSide(b, mesh.server.Listener.Addr().String(), connections, "Host: billing.example.com"+
+		sides[name] = dialBenchClient(b, mesh.server.Listener.Addr().String(), connections, "Host: billing.example.com"+
 			"\r\nUser-Agent: bench\r\nAccept: */*\r\nCookie: "+mesh.ana().String()+"\r\n\r\n")
 	}
+
 	names := slices.Sorted(maps.Keys(sides))
 	median := takeTurns(b, sides, names...)
 	for _, name := range names {
@@ -145,8 +158,8 @@ func BenchmarkTracing(b *testing.B) {
 	}
 }
 
-// BenchmarkOneAtATime is for -benchmem: the allocations of a request, with those of the client and the
-// application. With one connection, their number does not depend on the machine's load.
+// BenchmarkOneAtATime, run with -benchmem, reports the allocations per request, including the client's and
+// the application's. It uses one connection, so that the count does not depend on the machine's load.
 func BenchmarkOneAtATime(b *testing.B) {
 	s := dialOneAtATime(b)
 	s.round(b, "warm", 10)
@@ -156,46 +169,48 @@ func BenchmarkOneAtATime(b *testing.B) {
 }
 
 // dialOneAtATime starts a proxy and opens one connection of a signed-in user.
-func dialOneAtATime(t testing.TB) *side {
+func dialOneAtATime(t testing.TB) *benchClient {
 	t.Helper()
-	mesh := newTestMesh(t, options{plain: true, app: short})
-	return dialSide(t, mesh.server.Listener.Addr().String(), 1, "Host: billing.example.com\r\nUser-Agent: bench"+
+	mesh := newTestMesh(t, options{plain: true, app: smallResponse})
+	return dialBenchClient(t, mesh.server.Listener.Addr().String(), 1, "Host: billing.example.com\r\nUser-Agent: bench"+
 		"\r\nAccept: */*\r\nCookie: "+mesh.ana().String()+"\r\n\r\n")
 }
 
-// takeTurns has the sides send requests in ten rounds, and returns the median of a side's CPU time for each
-// request, in microseconds.
-func takeTurns(b *testing.B, sides map[string]*side, names ...string) (median func(name string) float64) {
+// takeTurns lets the clients send requests in turn for ten rounds. It returns a function that gives a
+// client's median CPU time per request, in microseconds.
+func takeTurns(b *testing.B, sides map[string]*benchClient, names ...string) (median func(name string) float64) {
 	b.Helper()
 	const rounds = 10
 	perRound := max(b.N, 2000)
 	spent := map[string][]float64{}
-	for name, s := range sides { // warm
+	for name, s := range sides { // warm up
 		s.round(b, name, perRound)
 	}
+
 	b.ResetTimer()
 	for range rounds {
 		for _, name := range names {
-			before := cpu(b)
+			before := cpuTime(b)
 			sides[name].round(b, name, perRound)
-			spent[name] = append(spent[name], float64((cpu(b)-before).Nanoseconds())/1000/float64(perRound))
+			spent[name] = append(spent[name], float64((cpuTime(b)-before).Nanoseconds())/1000/float64(perRound))
 		}
 	}
 	b.StopTimer()
+
 	return func(name string) float64 {
 		slices.Sort(spent[name])
 		return (spent[name][rounds/2-1] + spent[name][rounds/2]) / 2
 	}
 }
 
-type side struct {
+type benchClient struct {
 	conns   []net.Conn
 	request []byte
 }
 
-func dialSide(b testing.TB, address string, n int, head string) *side {
+func dialBenchClient(b testing.TB, address string, n int, head string) *benchClient {
 	b.Helper()
-	s := &side{request: []byte("GET /x HTTP/1.1\r\n" + head)}
+	s := &benchClient{request: []byte("GET /x HTTP/1.1\r\n" + head)}
 	for range n {
 		c, err := (&net.Dialer{}).DialContext(b.Context(), "tcp", address)
 		if err != nil {
@@ -207,7 +222,7 @@ func dialSide(b testing.TB, address string, n int, head string) *side {
 	return s
 }
 
-func (s *side) round(b *testing.B, name string, n int) {
+func (s *benchClient) round(b *testing.B, name string, n int) {
 	var wg sync.WaitGroup
 	errs := make(chan error, len(s.conns))
 	for i, c := range s.conns {
@@ -215,18 +230,20 @@ func (s *side) round(b *testing.B, name string, n int) {
 		if i < n%len(s.conns) {
 			share++
 		}
-		wg.Go(func() { errs <- s.ask(c, bufio.NewReader(c), share) })
+		wg.Go(func() { errs <- s.sendRequests(c, bufio.NewReader(c), share) })
 	}
 	wg.Wait()
+
 	for range s.conns {
 		if err := <-errs; err != nil {
-			b.Fatalf("%s: %v", name, err)
+			b.Fatalf("request from the benchmark client %s failed: %v", name, err)
 		}
 	}
 }
 
-// ask costs as little as it can: it looks at the status and finds the end of the head.
-func (s *side) ask(c net.Conn, r *bufio.Reader, n int) error {
+// sendRequests sends n requests as cheaply as possible. It checks only the status line, and then skips to
+// the end of each response.
+func (s *benchClient) sendRequests(c net.Conn, r *bufio.Reader, n int) error {
 	for range n {
 		if _, err := c.Write(s.request); err != nil {
 			return err
@@ -250,7 +267,7 @@ func (s *side) ask(c net.Conn, r *bufio.Reader, n int) error {
 	return nil
 }
 
-func cpu(b *testing.B) time.Duration {
+func cpuTime(b *testing.B) time.Duration {
 	b.Helper()
 	var u syscall.Rusage
 	if err := syscall.Getrusage(syscall.RUSAGE_SELF, &u); err != nil {

@@ -49,7 +49,8 @@ func (c interceptedConn) Write(b []byte) (int, error) {
 	return c.Conn.Write(b)
 }
 
-// fileOfSize returns content that differs for each size, so that a mix-up of two downloads shows.
+// fileOfSize returns content that differs for each size, so that a test detects two downloads being mixed
+// up.
 func fileOfSize(size int) []byte {
 	content := make([]byte, size)
 	_, _ = rand.NewChaCha8([32]byte{byte(size), byte(size >> 8), byte(size >> 16)}).Read(content)
@@ -140,12 +141,13 @@ func TestStalledDownloadsHoldAtMostSixteenBulkBuffers(t *testing.T) {
 			_ = l.download(size, false)
 			ended.Store(true)
 		})
-		l.eventually("the download stalls", func() bool { return l.largeWrites.Load() > before || ended.Load() })
+		l.eventually("the download has stalled or ended", func() bool { return l.largeWrites.Load() > before || ended.Load() })
 	}
 	l.awaitLent(limit)
 
 	if err := l.download(size, false); err != nil || l.largeWrites.Load() != limit {
-		t.Errorf("one more download: %v, with %d large writes in total; want %d", err, l.largeWrites.Load(), limit)
+		t.Errorf("a download beyond the limit: got error %v with %d large writes in total, want success and still %d",
+			err, l.largeWrites.Load(), limit)
 	}
 
 	close(resume)
@@ -169,7 +171,7 @@ func TestSlowClientLosesItsBulkBuffer(t *testing.T) {
 
 func TestBulkBuffersCountAgainstTheMemoryBudget(t *testing.T) {
 	t.Parallel()
-	l := startDownloadLab(t, serveFileOfSize, 4<<20, func() error { return nil }) // an eighth is too little
+	l := startDownloadLab(t, serveFileOfSize, 4<<20, func() error { return nil }) // an eighth of this budget is too small for a bulk buffer
 
 	must.Do(t, l.download(2<<20, false))
 
@@ -200,7 +202,7 @@ func TestPausedResponseIsDeliveredUpToThePause(t *testing.T) {
 			defer time.AfterFunc(patience, func() { res.Body.Close() }).Stop()
 
 			if _, err := io.ReadFull(res.Body, make([]byte, sent)); err != nil {
-				t.Errorf("read what the application sent before its pause: %v", err)
+				t.Errorf("reading the bytes sent before the application's pause: got error %v, want them delivered", err)
 			}
 		})
 	}

@@ -13,12 +13,13 @@ const (
 	toApp       = "upstreams: [{url: http://APP}]\n"
 	forUsers    = "allow: [{authenticated: true}]\n"
 
-	// Results of cachingOf.
+	// Expected results of cachingOf.
 	untouched = "max-age=60|max-age=600"
 	private   = "private, max-age=60|"
 )
 
-// cacheable responds with the status that the query names, or 200.
+// cacheable responds with cacheable headers. The status is the query string if that is a number, and
+// otherwise 200.
 func cacheable(w http.ResponseWriter, r *http.Request) {
 	w.Header()["cache-control"] = []string{"max-age=60"}
 	w.Header()["CDN-CACHE-CONTROL"] = []string{"max-age=600"}
@@ -73,7 +74,8 @@ func TestProtectedResponsesArePrivate(t *testing.T) {
 		}
 
 		if res := mesh.get("billing.example.com", tc.path, cookie); cachingOf(res) != tc.want {
-			t.Errorf("%s: status %d with %q, want %q", name, res.StatusCode, cachingOf(res), tc.want)
+			t.Errorf("%s: status %d with Cache-Control|CDN-Cache-Control = %q, want %q",
+				name, res.StatusCode, cachingOf(res), tc.want)
 		}
 	}
 }
@@ -86,7 +88,8 @@ func TestRenewedSessionCookieIsPrivateOnPublicRoute(t *testing.T) {
 	r := mesh.request(http.MethodGet, "billing.example.com", "/", cookies[0])
 	r.AddCookie(cookies[1])
 	if res := mesh.do(r); len(res.Cookies()) == 0 || cachingOf(res) != private {
-		t.Errorf("%d cookies with %q, want %q", len(res.Cookies()), cachingOf(res), private)
+		t.Errorf("the response has %d cookies and caching headers %q, want a renewed cookie and %q",
+			len(res.Cookies()), cachingOf(res), private)
 	}
 }
 
@@ -110,7 +113,8 @@ func TestEitherRegionMakesResponsePrivate(t *testing.T) {
 
 		res := mesh.get("billing.example.com", "/", cookie)
 		if region := res.Header.Get("X-Iapmesh-Region"); cachingOf(res) != tc.want || region != "us-east" {
-			t.Errorf("%q: got %q from %s", tc, cachingOf(res), region)
+			t.Errorf("rules and expected headers %q: got caching headers %q from region %s, want the expected headers from us-east",
+				tc, cachingOf(res), region)
 		}
 	}
 }

@@ -24,7 +24,8 @@ func appRoute(name, fields string) string {
 		fields + "\n"
 }
 
-// newCheckedMesh runs all active checks. Its clock is ahead, so that it reports each failure at once.
+// newCheckedMesh returns a mesh that runs all active health checks. Its clock is 15s ahead, so that it
+// reports each failure at once.
 func newCheckedMesh(t *testing.T, routes string, app http.HandlerFunc) *testMesh {
 	t.Helper()
 	mesh := newTestMesh(t, options{routes: routes, app: app,
@@ -36,7 +37,8 @@ func newCheckedMesh(t *testing.T, routes string, app http.HandlerFunc) *testMesh
 	return mesh
 }
 
-// awaitFailing waits until exactly one route fails, with this text; or none, if the route is empty.
+// awaitFailing waits until route is the only failing route and its error contains text. If route is empty,
+// it waits until no route fails.
 func (mesh *testMesh) awaitFailing(route, text string) {
 	mesh.t.Helper()
 	mesh.eventually(fmt.Sprintf("that only %q fails, with %q", route, text), func() bool {
@@ -48,14 +50,14 @@ func (mesh *testMesh) awaitFailing(route, text string) {
 	})
 }
 
-func answering(p *proxy.Proxy) (routes []string) {
+func healthyRoutes(p *proxy.Proxy) (routes []string) {
 	for route := range p.AnsweringUpstreams {
 		routes = append(routes, route)
 	}
 	return routes
 }
 
-func TestHTTPHealthBelongsToAddressAndHost(t *testing.T) {
+func TestHTTPHealthIsTrackedPerRouteHostAndPath(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct{ routes, deadHost, deadPath, text string }{
 		"another route": {appRoute("bad", "") + appRoute("good", ""), "bad.example.com", "/", "503"},
@@ -78,13 +80,13 @@ func TestHTTPHealthBelongsToAddressAndHost(t *testing.T) {
 			mesh.awaitFailing("bad", tc.text)
 
 			mesh.get("good.example.com", "/", nil)
-			if len(mesh.proxy.FailingUpstreams()) != 1 || slices.Contains(answering(mesh.proxy), "bad") {
-				t.Error("a response for the good application has cleared the bad one")
+			if len(mesh.proxy.FailingUpstreams()) != 1 || slices.Contains(healthyRoutes(mesh.proxy), "bad") {
+				t.Error("a successful response for the good application cleared the bad route's failure, want it kept")
 			}
 
 			mesh.apply(settingsYAML + tc.routes + appRoute("new", ""))
 			if len(mesh.proxy.FailingUpstreams()) != 1 {
-				t.Error("an unrelated change has cleared the failure")
+				t.Error("an unrelated configuration change cleared the failure, want it kept")
 			}
 
 			repaired.Store(true)
@@ -98,7 +100,7 @@ func TestRoutesShareConnections(t *testing.T) {
 	mesh := newTestMesh(t, options{routes: appRoute("a", "") + appRoute("b", ""),
 		app: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { fmt.Fprint(w, r.RemoteAddr) })})
 
-	mesh.eventually("one connection for both routes", func() bool {
+	mesh.eventually("both routes use the same upstream connection", func() bool {
 		return mesh.get("a.example.com", "/", nil).body == mesh.get("b.example.com", "/", nil).body
 	})
 }
@@ -112,7 +114,7 @@ func redirects(to func(*http.Request) string) http.HandlerFunc {
 	}
 }
 
-// redirectsBy maps paths to locations.
+// redirectsBy returns a handler that redirects each path in the map to its location.
 func redirectsBy(paths map[string]string) http.HandlerFunc {
 	return redirects(func(r *http.Request) string { return paths[r.URL.Path] })
 }
@@ -123,7 +125,7 @@ func refusesForwarding(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-func TestActiveCheckFindings(t *testing.T) {
+func TestActiveCheckDetectsMisconfiguredApplications(t *testing.T) {
 	t.Parallel()
 	const loop, internal = "redirect loop", "internal address"
 	rootTo := func(location string) http.HandlerFunc { return redirectsBy(map[string]string{"/": location}) }
@@ -131,7 +133,7 @@ func TestActiveCheckFindings(t *testing.T) {
 	for name, tc := range map[string]struct {
 		fields string
 		app    http.HandlerFunc
-		want   string // empty: no finding
+		want   string // text of the expected finding; empty if there must be none
 	}{
 		"to itself":     {"", rootTo("/"), loop},
 		"to https":      {"", redirects(func(r *http.Request) string { return "https://" + r.Host + "/" }), loop},
@@ -197,7 +199,7 @@ func TestActiveCheckFindings(t *testing.T) {
 
 			_, err := mesh.proxy.Targets()[0].Try(t.Context())
 			if (err == nil) != (tc.want == "") || !strings.Contains(fmt.Sprint(err), tc.want) {
-				t.Fatalf("doctor gets %v, want %q", err, tc.want)
+				t.Fatalf("doctor's check: got error %v, want one that contains %q (none if that is empty)", err, tc.want)
 			}
 			if tc.want != "" {
 				mesh.awaitFailing("app", tc.want)
@@ -206,7 +208,7 @@ func TestActiveCheckFindings(t *testing.T) {
 	}
 }
 
-func TestUsersRevealAMisconfiguredApplication(t *testing.T) {
+func TestUserTrafficTriggersMisconfigurationWarning(t *testing.T) {
 	t.Parallel()
 	for want, app := range map[string]http.HandlerFunc{
 		"misconfigured: it has a redirect loop": redirectsBy(map[string]string{"/": "/a", "/a": "/"}),
@@ -221,7 +223,7 @@ func TestUsersRevealAMisconfiguredApplication(t *testing.T) {
 	}
 }
 
-func TestRedirectLoopBehindSignInCountsOnlyIfUsersMeetIt(t *testing.T) {
+func TestRedirectLoopWarnsOnlyIfSignedInUsersHitIt(t *testing.T) {
 	t.Parallel()
 	for _, fields := range []string{"", "health: /healthz"} {
 		var broken atomic.Bool
@@ -240,23 +242,24 @@ func TestRedirectLoopBehindSignInCountsOnlyIfUsersMeetIt(t *testing.T) {
 			mesh.get("app.example.com", "/", ana)
 			mesh.get("app.example.com", "/bad", ana)
 			if _, err := mesh.proxy.Targets()[0].Try(t.Context()); !errors.As(err, new(*healthcheck.Inconclusive)) {
-				t.Fatalf("doctor gets %v", err)
+				t.Fatalf("doctor's anonymous check: got error %v, want Inconclusive", err)
 			}
-			mesh.eventually("a check that passes", func() bool { return !mesh.proxy.NeedsHTTPCheck() })
-			if len(answering(mesh.proxy)) != 1 {
-				t.Error("the working application does not count as healthy")
+			mesh.eventually("the health check has passed", func() bool { return !mesh.proxy.NeedsHTTPCheck() })
+			if len(healthyRoutes(mesh.proxy)) != 1 {
+				t.Error("the working application does not count as healthy, want it healthy")
 			}
 		}
+
 		raisesNoAlarm()
 
 		broken.Store(true)
-		mesh.eventually("a warning", func() bool {
+		mesh.eventually("the proxy reports a failing upstream", func() bool {
 			mesh.get("app.example.com", "/", ana)
 			return len(mesh.proxy.FailingUpstreams()) > 0
 		})
-		mesh.get("app.example.com", "/favicon.ico", ana) // is served, but does not end the loop
+		mesh.get("app.example.com", "/favicon.ico", ana) // this request succeeds, but must not clear the warning about the loop
 		if _, err := mesh.proxy.Targets()[0].Try(t.Context()); !healthcheck.IsMisconfigured(err) {
-			t.Errorf("doctor gets %v while users are in a loop", err)
+			t.Errorf("doctor's check while users are in a redirect loop: got error %v, want a misconfiguration", err)
 		}
 
 		broken.Store(false)
@@ -264,7 +267,7 @@ func TestRedirectLoopBehindSignInCountsOnlyIfUsersMeetIt(t *testing.T) {
 	}
 }
 
-func TestApplicationThatPassesHeadersOnIsNoLoadBalancer(t *testing.T) {
+func TestRequestsWithHopsHeaderAreNotUntrustedForwarders(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: appRoute("app", "")})
 
@@ -276,7 +279,7 @@ func TestApplicationThatPassesHeadersOnIsNoLoadBalancer(t *testing.T) {
 			mesh.do(r)
 		}
 		if got := mesh.proxy.UntrustedForwarders(); len(got) != want {
-			t.Errorf("with the hops %q, the forwarders are %v", hops, got)
+			t.Errorf("with X-Iapmesh-Hops %q: UntrustedForwarders = %v, want %v entries", hops, got, want)
 		}
 	}
 }
@@ -299,12 +302,12 @@ func TestUsersCannotRaiseAnHTTPWarning(t *testing.T) {
 
 	for _, attempt := range [][2]string{{"invented", "/"}, {"real", "/out"}, {"real", "/loop"}} {
 		before := checks.Load()
-		mesh.eventually("a check", func() bool {
+		mesh.eventually("the request has triggered a health check", func() bool {
 			mesh.get(attempt[0]+".example.org", attempt[1], nil)
 			return checks.Load() > before
 		})
 		if got := mesh.proxy.FailingUpstreams(); len(got) > 0 {
-			t.Errorf("%v has raised %v", attempt, got)
+			t.Errorf("a user's request to %v raised the warnings %v, want none", attempt, got)
 		}
 	}
 }
@@ -325,21 +328,22 @@ func TestActiveCheckLooksLikeAnAnonymousRequest(t *testing.T) {
 
 	user, check := <-requests, <-requests
 	if check.Host != user.Host || check.RequestURI != user.RequestURI || check.Header.Get("X-Key") != "s3cret" {
-		t.Errorf("the check is for %s%s, with %v", check.Host, check.RequestURI, check.Header)
+		t.Errorf("the health check requested %s%s with headers %v, want the same host and URI as the user's request, and the secret header",
+			check.Host, check.RequestURI, check.Header)
 	}
 	for name := range user.Header {
 		if check.Header[name] == nil && name != "Accept-Encoding" {
-			t.Errorf("the check lacks %s", name)
+			t.Errorf("the health check lacks the header %s, which the user's request has", name)
 		}
 	}
 	for name := range check.Header {
 		if user.Header[name] == nil && name != "Accept" {
-			t.Errorf("only the check has %s", name)
+			t.Errorf("the health check has the header %s, which the user's request lacks", name)
 		}
 	}
 }
 
-func TestHealthPathThatPassedBeforeEjectsNothing(t *testing.T) {
+func TestHealthPathPassingWithoutForwardingHeadersKeepsUpstream(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		app     http.HandlerFunc
@@ -367,11 +371,13 @@ func TestHealthPathThatPassedBeforeEjectsNothing(t *testing.T) {
 			const rounds = 5
 			for range rounds {
 				if !mesh.proxy.CheckHealthOnce(t.Context(), "app") {
-					t.Fatal("the upstream is ejected")
+					t.Fatal("the health check ejected the upstream, want it kept in load balancing")
 				}
 			}
+
 			if checks.Load() > rounds+1 {
-				t.Errorf("%d requests in %d rounds", checks.Load(), rounds)
+				t.Errorf("the health path got %d requests in %d rounds, want at most one more than the number of rounds",
+					checks.Load(), rounds)
 			}
 			if tc.warning != "" {
 				mesh.awaitFailing("app", tc.warning)
@@ -380,7 +386,7 @@ func TestHealthPathThatPassedBeforeEjectsNothing(t *testing.T) {
 	}
 }
 
-func TestChecksSendThePortOfUsers(t *testing.T) {
+func TestHealthChecksUseSameHostPortAsUsers(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct{ fields, users, accepted string }{
 		"first page":                {"", "app.example.com:18443", "app.example.com:18443"},
@@ -402,7 +408,7 @@ func TestChecksSendThePortOfUsers(t *testing.T) {
 			_, err := mesh.proxy.Targets()[0].Try(t.Context())
 
 			if healthy := mesh.proxy.CheckHealthOnce(t.Context(), "app"); err != nil || !healthy {
-				t.Errorf("doctor gets %v; healthy: %t", err, healthy)
+				t.Errorf("doctor's check returned error %v and healthy = %t, want no error and healthy", err, healthy)
 			}
 		})
 	}
@@ -421,20 +427,20 @@ func TestRefusalsAreNeitherHealthyNorFailing(t *testing.T) {
 	status.Store(http.StatusBadRequest)
 	mesh.get("app.example.com", "/", nil)
 	mesh.eventually("a check that passes", checked)
-	if len(answering(mesh.proxy)) > 0 {
-		t.Error("an application that answers only 400 is healthy")
+	if len(healthyRoutes(mesh.proxy)) > 0 {
+		t.Error("an application that responds only with 400 counts as healthy, want it not to")
 	}
 
 	status.Store(http.StatusForbidden)
 	if _, err := mesh.proxy.Targets()[0].Try(t.Context()); !errors.Is(err, healthcheck.ErrClientRefused) {
-		t.Errorf("doctor gets %v", err)
+		t.Errorf("doctor's check of an application that responds with 403: got error %v, want ErrClientRefused", err)
 	}
 	mesh.eventually("a check that passes", checked)
 
 	status.Store(http.StatusOK)
 	mesh.get("app.example.com", "/", nil)
-	if len(answering(mesh.proxy)) != 1 {
-		t.Error("it is not healthy after a user was served")
+	if len(healthyRoutes(mesh.proxy)) != 1 {
+		t.Error("the application does not count as healthy after serving a user, want it healthy")
 	}
 }
 
@@ -447,7 +453,7 @@ func FuzzRedirect(f *testing.F) {
 	mesh := newTestMesh(f, options{routes: appRoute("app", ""), app: redirects(func(r *http.Request) string {
 		requests.Add(1)
 		if host, _, _ := strings.Cut(r.Host, ":"); host != "app.example.com" {
-			requests.Add(100) // it has left its route
+			requests.Add(100) // the check has left its route's host, so make the test fail
 		}
 		return *location.Load()
 	})})
@@ -457,12 +463,12 @@ func FuzzRedirect(f *testing.F) {
 		requests.Store(0)
 		_, _ = mesh.proxy.Targets()[0].Try(t.Context())
 		if n := requests.Load(); n == 0 || n > 2*11 {
-			t.Errorf("%d requests", n)
+			t.Errorf("the check's request count = %d, want 1 to 22 (100 is added for a request to another host)", n)
 		}
 	})
 }
 
-func TestFailingLoginMakesItsUpstreamFail(t *testing.T) {
+func TestFailedUpstreamLoginMarksRouteUnhealthyWithoutEjecting(t *testing.T) {
 	t.Parallel()
 	mesh := newCheckedMesh(t, loginRoute("mcp: {}")+"health: /healthz\n", func(w http.ResponseWriter, r *http.Request) {
 		if r.URL.Path != "/healthz" {
@@ -470,13 +476,13 @@ func TestFailingLoginMakesItsUpstreamFail(t *testing.T) {
 		}
 	})
 	mesh.storeSecret("token", "Bearer old")
-	if !mesh.proxy.CheckHealthOnce(t.Context(), "prod") || len(answering(mesh.proxy)) != 1 {
-		t.Fatal("the server does not answer")
+	if !mesh.proxy.CheckHealthOnce(t.Context(), "prod") || len(healthyRoutes(mesh.proxy)) != 1 {
+		t.Fatal("the upstream does not count as healthy before the login, want it healthy")
 	}
 
 	mesh.logInAsDoctor()
 
-	if !mesh.proxy.CheckHealthOnce(t.Context(), "prod") || len(answering(mesh.proxy)) != 0 {
-		t.Error("it must stay in load balancing, but not count as healthy")
+	if !mesh.proxy.CheckHealthOnce(t.Context(), "prod") || len(healthyRoutes(mesh.proxy)) != 0 {
+		t.Error("after a failed login, want the upstream kept in load balancing but not counted as healthy")
 	}
 }

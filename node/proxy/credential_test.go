@@ -15,8 +15,9 @@ func basic(password string) string {
 	return "Basic " + base64.StdEncoding.EncodeToString([]byte("any:"+password))
 }
 
-// The mesh's own token in a header is the user's, and what else stands there is for the application.
-func TestProgramsSendTheirTokenInAHeader(t *testing.T) {
+// A token of the mesh in an Authorization or Proxy-Authorization header authenticates the user. Any other
+// Authorization value is passed on to the application.
+func TestMeshTokenInAuthorizationHeaderAuthenticates(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
 	mint := func(host string, age time.Duration) (string, string) {
@@ -29,25 +30,29 @@ func TestProgramsSendTheirTokenInAHeader(t *testing.T) {
 		}
 		return token, s.ID
 	}
+
 	const host = "billing.example.com"
 	good, _ := mint(host, 0)
 	elsewhere, _ := mint("chat.example.com", 0)
 	expired, _ := mint(host, 3*time.Hour)
 	revoked, id := mint(host, 0)
 	mesh.revoke(id)
+
 	settings := settingsYAML
 	mesh.apply(strings.Replace(settings, "issuer: https://", "issuer: https://other.", 1) + routesYAML)
 	foreign, _ := mint(host, 0)
 	mesh.apply(settings + routesYAML)
+
 	head, rest, _ := strings.Cut(good, ".")
 	forged := head + "." + rest[:len(rest)-4] + "AAAA"
+
 	for _, tc := range []struct {
 		name      string
-		lines     []string // Authorization
+		lines     []string // the values of the Authorization header
 		cookie    string
 		want      int
-		forwarded string // the header that reaches the application
-		proxy     string // Proxy-Authorization, which never does
+		forwarded string // the Authorization value that the application must receive
+		proxy     string // the Proxy-Authorization value, which must never reach the application
 	}{
 		{"ours", []string{"Bearer " + good}, "", 200, "", ""},
 		{"ours, in lower case", []string{"bearer  " + good}, "", 200, "", ""},
@@ -87,25 +92,29 @@ func TestProgramsSendTheirTokenInAHeader(t *testing.T) {
 			if tc.cookie != "" {
 				r.AddCookie(&http.Cookie{Name: tc.cookie, Value: good})
 			}
+
 			res := mesh.do(r)
 			if res.StatusCode != tc.want {
-				t.Fatalf("%d, want %d: %s", res.StatusCode, tc.want, res.body)
+				t.Fatalf("status = %d, want %d: %s", res.StatusCode, tc.want, res.body)
 			}
 			if tc.want == http.StatusOK {
 				e := res.echo(t)
 				if got := e.Headers.Get("Authorization"); got != tc.forwarded || e.Headers.Get("Proxy-Authorization") != "" {
-					t.Errorf("the application got %q and %q, want %q", got, e.Headers["Proxy-Authorization"], tc.forwarded)
+					t.Errorf("the application got Authorization %q and Proxy-Authorization %q, want %q and none",
+						got, e.Headers["Proxy-Authorization"], tc.forwarded)
 				}
 			}
 		})
 	}
 }
 
-// A browser that knows a password sends it with the requests of all pages.
-func TestNoOtherPageUsesAPassword(t *testing.T) {
+// A browser that has cached a Basic password sends it with requests from any site, so it needs the same
+// cross-origin protection as a cookie.
+func TestBasicAuthTokenIsRejectedCrossOrigin(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
 	token := mesh.ana().Value
+
 	for _, tc := range []struct {
 		name, authorization, origin string
 		link                        bool
@@ -129,25 +138,29 @@ func TestNoOtherPageUsesAPassword(t *testing.T) {
 				r.Header.Set("Sec-Fetch-Mode", "navigate")
 				r.Header.Set("Sec-Fetch-Dest", "document")
 			}
+
 			if res := mesh.do(r); res.StatusCode != tc.want || tc.want == 403 && res.code() != "cross_origin" {
-				t.Errorf("%d %s, want %d", res.StatusCode, res.code(), tc.want)
+				t.Errorf("response = %d %s, want status %d, with the code \"cross_origin\" if 403",
+					res.StatusCode, res.code(), tc.want)
 			}
 		})
 	}
 }
 
-// Programs send a password only to those who ask for it, and browsers ask their users for one.
-func TestOnlyProgramsAreAskedForAPassword(t *testing.T) {
+// Programs send a password only after a Basic challenge. Browsers must not get that challenge, because they
+// would show a password prompt.
+func TestBasicChallengeIsSentOnlyToNonBrowsers(t *testing.T) {
 	t.Parallel()
-	mesh := newTestMesh(t, options{asking: "127.0.0.0/8"})
+	mesh := newTestMesh(t, options{ingresses: "127.0.0.0/8"})
 	expired, _, err := session.NewMinter(mesh.keys, func() time.Time { return time.Now().Add(-3 * time.Hour) }).
 		Mint(mesh.views.Load(), session.Grant{Identity: identity.Identity{Subject: "okta/00u1"}})
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for name, tc := range map[string]struct {
 		header map[string]string
-		want   string // the schemes, in their order
+		want   string // the expected WWW-Authenticate schemes, in order
 	}{
 		"git":                       {map[string]string{"User-Agent": "git/2.39.5", "Accept": "*/*"}, "Basic Cookie"},
 		"docker":                    {map[string]string{"User-Agent": "docker/26.1.5 go/go1.22"}, "Basic Cookie"},
@@ -164,12 +177,13 @@ func TestOnlyProgramsAreAskedForAPassword(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			r := mesh.request(http.MethodPost, "billing.example.com", "/", nil)
-			r.Header.Set("User-Agent", "") // none
+			r.Header.Set("User-Agent", "") // an empty value omits the header
 			for name, value := range tc.header {
 				r.Header.Set(name, value)
 			}
+
 			for from, res := range map[string]response{
-				"node": mesh.do(r), "ingress": mesh.ask(byParts("POST", "billing.example.com", "/"), nil, tc.header),
+				"node": mesh.do(r), "ingress": mesh.forwardAuth(byParts("POST", "billing.example.com", "/"), nil, tc.header),
 			} {
 				var schemes []string
 				for _, line := range res.Header["Www-Authenticate"] {
@@ -177,32 +191,34 @@ func TestOnlyProgramsAreAskedForAPassword(t *testing.T) {
 					schemes = append(schemes, scheme)
 				}
 				if got := strings.Join(schemes, " "); res.StatusCode != http.StatusUnauthorized || got != tc.want {
-					t.Errorf("%s: %d, %q, want %q", from, res.StatusCode, got, tc.want)
+					t.Errorf("via the %s: got status %d with challenges %q, want 401 with %q", from, res.StatusCode, got, tc.want)
 				}
 				if told := strings.Contains(res.body, "iapmesh token billing.example.com"); told != (tc.want != "Cookie") {
-					t.Errorf("%s: %s", from, res.body)
+					t.Errorf("via the %s: body = %s, want a hint about \"iapmesh token\" only for non-browser clients",
+						from, res.body)
 				}
 				expired := strings.HasPrefix(name, "an expired")
 				if told := strings.Contains(res.body, "iapmesh login billing.example.com"); told != expired {
-					t.Errorf("%s: %s", from, res.body)
+					t.Errorf("via the %s: body = %s, want a hint about \"iapmesh login\" only for an expired token", from, res.body)
 				}
 			}
 		})
 	}
 }
 
-func TestGitShowsItsUserWhyItIsRefused(t *testing.T) {
+func TestGitClientGetsPlainTextRefusal(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
 	r := mesh.request(http.MethodGet, "billing.example.com", "/shop.git/info/refs?service=git-upload-pack", nil)
 	r.Header.Set("User-Agent", "git/2.39.5")
 	if res := mesh.do(r); !strings.HasPrefix(res.Header.Get("Content-Type"), "text/plain") ||
 		!strings.HasPrefix(res.body, "Sign in first. ") {
-		t.Errorf("%s: %s", res.Header.Get("Content-Type"), res.body)
+		t.Errorf("response to git has Content-Type %s and body %s, want text/plain beginning with \"Sign in first.\"",
+			res.Header.Get("Content-Type"), res.body)
 	}
 }
 
-func TestATokenInProxyAuthorizationReachesAnotherRegion(t *testing.T) {
+func TestProxyAuthorizationTokenWorksAcrossRegions(t *testing.T) {
 	t.Parallel()
 	mesh := newFarMesh(t, options{routes: farRoutesYAML}, "us")
 	const host = "billing.example.com"
@@ -211,6 +227,7 @@ func TestATokenInProxyAuthorizationReachesAnotherRegion(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for name, h := range map[string]http.Header{
 		"a token":             {"Proxy-Authorization": {"Bearer " + token}},
 		"a repeated token":    {"Proxy-Authorization": {"Bearer " + token, "Bearer " + token}},
@@ -224,7 +241,8 @@ func TestATokenInProxyAuthorizationReachesAnotherRegion(t *testing.T) {
 			echo := mesh.do(r).echo(t)
 			if got := http.Header(echo.Headers); echo.ServedBy != "us-east" || got.Get("X-Forwarded-User") != "00u1" ||
 				got.Get("Authorization") != "Bearer of-the-application" || got["Proxy-Authorization"] != nil {
-				t.Errorf("the application got %+v", echo)
+				t.Errorf("the application got %+v, want a request from us-east for user 00u1, with its own Authorization and no Proxy-Authorization",
+					echo)
 			}
 		})
 	}

@@ -21,12 +21,12 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// views is a source of views that tests set.
+// views is a fake source of views, which tests set directly.
 type views struct {
 	mu      sync.Mutex
 	view    *state.View
 	changed chan struct{}
-	coming  *state.View // arrives as soon as somebody waits for it
+	coming  *state.View // becomes the current view as soon as a caller waits for it
 }
 
 func (v *views) set(view *state.View) {
@@ -68,7 +68,7 @@ func (v *views) WaitRevision(ctx context.Context, at revision.Revision) (*state.
 	}
 }
 
-// auditLog is a real spool that remembers what was appended, and can be told to refuse.
+// auditLog wraps a real spool. It keeps a copy of each appended record, and can be made to reject records.
 type auditLog struct {
 	*spool.Spool
 	plain   bool
@@ -94,8 +94,8 @@ func (s *auditLog) Append(r *audit.Record) (spool.Ticket, error) {
 	return ticket, err
 }
 
-// checkCauses verifies that each denial has a cause, and that older releases derive the same one from its
-// reason.
+// checkCauses verifies that each denial has a cause, and that older releases derive the same cause from the
+// record's reason.
 func (s *auditLog) checkCauses(t testing.TB) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -128,31 +128,31 @@ func (s *auditLog) Gap(route, reason string) {
 	s.gaps = append(s.gaps, route+" "+reason)
 }
 
-func (s *auditLog) full(err error) {
+func (s *auditLog) rejectWith(err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.refuse = err
 }
 
-// signIn stands where node/login does.
-type signIn struct {
+// fakeSignIn stands in for node/login.
+type fakeSignIn struct {
 	mu       sync.Mutex
 	renewals map[string]*session.Renewal // by renewal cookie; guarded by mu
 }
 
-func (s *signIn) Renew(_ *state.View, _ string, r *http.Request, _ *session.Session) *session.Renewal {
+func (s *fakeSignIn) Renew(_ *state.View, _ string, r *http.Request, _ *session.Session) *session.Renewal {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	id, _ := session.ReadRenewal(r)
 	return s.renewals[id]
 }
 
-func (*signIn) Begin(w http.ResponseWriter, r *http.Request, _ *state.View, route *resource.Route) {
+func (*fakeSignIn) Begin(w http.ResponseWriter, r *http.Request, _ *state.View, route *resource.Route) {
 	w.Header().Set("X-Begun-For", route.Name)
 	http.Redirect(w, r, "https://auth.example.com/.iapmesh/sign_in", http.StatusFound)
 }
 
-func (*signIn) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+func (*fakeSignIn) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	fmt.Fprint(w, "sign-in: "+r.URL.Path)
 }
 
@@ -180,7 +180,7 @@ func (r *refusals) list() []string {
 	return append([]string(nil), r.seen...)
 }
 
-// sealer is AES-256-GCM under a key that every test knows.
+// sealer encrypts with AES-256-GCM under a fixed test key.
 type sealer struct{}
 
 func (sealer) aead() cipher.AEAD {

@@ -14,7 +14,7 @@ import (
 	"time"
 )
 
-// newEarlyMesh has an application that answers before it reads the body of a request.
+// newEarlyMesh returns a mesh whose application responds before it reads the request body.
 func newEarlyMesh(t *testing.T, bodyTimeout time.Duration) *testMesh {
 	return newTestMesh(t, options{
 		routes: fmt.Sprintf(`---
@@ -36,20 +36,24 @@ allow: [{anyone: true}]
 	})
 }
 
-// What is left of the body would be a request that the client has hidden from a proxy before the node.
-func TestTheRestOfABodyIsNoRequestAfterAnEarlyAnswer(t *testing.T) {
+// If the unread rest of a body were parsed as a request, a client could smuggle that request past a proxy
+// in front of the node.
+func TestUnreadBodyIsNotParsedAsRequestAfterEarlyResponse(t *testing.T) {
 	t.Parallel()
-	// net/http waits so long for the end of a request that was answered: the time is over meanwhile.
+	// The body timeout is short enough to expire while net/http waits for the rest of a request that it has
+	// already answered.
 	mesh := newEarlyMesh(t, 50*time.Millisecond)
 	c, err := (&net.Dialer{}).DialContext(t.Context(), "tcp", mesh.server.Listener.Addr().String())
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer c.Close()
+
 	if _, err := io.WriteString(c, "POST / HTTP/1.1\r\nHost: early.example.com\r\nContent-Length: 10000\r\n\r\n"+
 		"abc"); err != nil {
 		t.Fatal(err)
 	}
+
 	answers := bufio.NewReader(c)
 	first, err := http.ReadResponse(answers, nil)
 	if err != nil {
@@ -58,19 +62,20 @@ func TestTheRestOfABodyIsNoRequestAfterAnEarlyAnswer(t *testing.T) {
 	if _, err := io.Copy(io.Discard, first.Body); err != nil {
 		t.Fatal(err)
 	}
-	mesh.eventually("the request is over", func() bool { return mesh.live.Stats(nil).Requests == 0 })
+
+	mesh.eventually("the request has finished", func() bool { return mesh.live.Stats(nil).Requests == 0 })
 	_, _ = io.WriteString(c, "GET /hidden HTTP/1.1\r\nHost: early.example.com\r\n\r\n")
-	_ = c.SetReadDeadline(time.Now().Add(bodyIsLate)) // the node may also wait for the rest of the body
+	_ = c.SetReadDeadline(time.Now().Add(bodyIsLate)) // the node may instead keep waiting for the rest of the body
 	if second, err := http.ReadResponse(answers, nil); err == nil {
 		defer second.Body.Close()
-		t.Errorf("it was answered, with %d", second.StatusCode)
+		t.Errorf("the smuggled request got a response with status %d, want none", second.StatusCode)
 	}
 }
 
-// bodyIsLate is more than any body_timeout here.
+// bodyIsLate is longer than any body_timeout in these tests.
 const bodyIsLate = 1500 * time.Millisecond
 
-func TestAClientThatStopsInItsBodyAfterAnEarlyAnswerLosesItsConnection(t *testing.T) {
+func TestStalledBodyAfterEarlyResponseClosesConnection(t *testing.T) {
 	t.Parallel()
 	mesh := newEarlyMesh(t, 500*time.Millisecond)
 	c, err := (&net.Dialer{}).DialContext(t.Context(), "tcp", mesh.server.Listener.Addr().String())
@@ -78,26 +83,30 @@ func TestAClientThatStopsInItsBodyAfterAnEarlyAnswerLosesItsConnection(t *testin
 		t.Fatal(err)
 	}
 	defer c.Close()
+
 	if _, err := io.WriteString(c, "POST / HTTP/1.1\r\nHost: early.example.com\r\nContent-Length: 10000\r\n\r\n"+
 		"abc"); err != nil {
 		t.Fatal(err)
 	}
+
 	answers := bufio.NewReader(c)
 	answer, err := http.ReadResponse(answers, nil)
 	if err != nil {
 		t.Fatal(err)
 	}
 	if text, err := io.ReadAll(answer.Body); err != nil || string(text) != "early" || !answer.Close {
-		t.Errorf("%s %q, %v; it says that the connection ends: %v", answer.Status, text, err, answer.Close)
+		t.Errorf("response = %s %q (read error %v) with Connection: close = %v, want the body \"early\" and Connection: close",
+			answer.Status, text, err, answer.Close)
 	}
+
 	_ = c.SetReadDeadline(time.Now().Add(time.Minute))
 	if _, err := answers.ReadByte(); errors.Is(err, os.ErrDeadlineExceeded) {
-		t.Error("the connection is still open")
+		t.Error("the connection is still open after a minute, want it closed")
 	}
 }
 
-// In HTTP/2, that would end the whole process.
-func TestABodyThatIsLateTouchesNoAnswerThatIsOver(t *testing.T) {
+// In HTTP/2, using a ResponseWriter after its handler has returned would crash the whole process.
+func TestBodyTimeoutDoesNotTouchFinishedResponse(t *testing.T) {
 	t.Parallel()
 	mesh := newEarlyMesh(t, 500*time.Millisecond)
 	r := mesh.request(http.MethodPost, "early.example.com", "/", nil)
@@ -106,20 +115,23 @@ func TestABodyThatIsLateTouchesNoAnswerThatIsOver(t *testing.T) {
 	defer close(body)
 	r.Body = body
 	w := &strictWriter{ResponseRecorder: httptest.NewRecorder(), late: make(chan struct{}, 1)}
+
 	mesh.proxy.ServeHTTP(w, r)
 	w.over.Store(true)
 	if w.Body.String() != "early" {
-		t.Fatalf("%d %s", w.Code, w.Body)
+		t.Fatalf("response = %d %s, want the body \"early\"", w.Code, w.Body)
 	}
+
 	select {
 	case <-w.late:
-		t.Error("the deadline of its connection was changed")
+		t.Error("SetReadDeadline was called after the handler returned, want no further calls")
 	case <-time.After(bodyIsLate):
 	}
 }
 
-// net/http takes a client for gone that has closed its direction.
-func TestAClientThatStopsSendingGetsNoFalseAnswer(t *testing.T) {
+// net/http treats a client that has half-closed its connection as gone. The proxy must then send no
+// response at all, rather than a false one.
+func TestHalfClosedClientGetsNoFalseResponse(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{app: http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
 		<-r.Context().Done()
@@ -129,18 +141,20 @@ func TestAClientThatStopsSendingGetsNoFalseAnswer(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer c.Close()
+
 	if _, err := io.WriteString(c, "DELETE /a HTTP/1.1\r\nHost: open.example.com\r\n\r\n"); err != nil {
 		t.Fatal(err)
 	}
 	if err := c.(*net.TCPConn).CloseWrite(); err != nil {
 		t.Fatal(err)
 	}
+
 	if answer, err := io.ReadAll(c); len(answer) > 0 || err != nil {
-		t.Errorf("it gets %q: %v", answer, err)
+		t.Errorf("the client read %q with error %v, want the connection closed without a response", answer, err)
 	}
 }
 
-// strictWriter notes if it is used after its handler has returned.
+// strictWriter signals on late if its read deadline is set after the handler has returned.
 type strictWriter struct {
 	*httptest.ResponseRecorder
 	over atomic.Bool
@@ -156,7 +170,8 @@ func (w *strictWriter) SetReadDeadline(time.Time) error {
 	return nil
 }
 
-// stuckBody is a body of which nothing comes. Its reader notices late that it was closed.
+// stuckBody is a request body that never delivers data. Close does not unblock a pending Read; only closing
+// the channel does.
 type stuckBody chan struct{}
 
 func (b stuckBody) Read([]byte) (int, error) {

@@ -24,28 +24,31 @@ cedar: '@id("id") permit(principal in Group::"okta/ops", action, resource)
   unless { context has tool && context.tool != "search" };'
 `
 
-func TestARuleForToolsOpensOnlyTheEndpoint(t *testing.T) {
+func TestMCPToolRuleAllowsOnlyEndpointPaths(t *testing.T) {
 	t.Parallel()
 	endpoints := []string{"/mcp", "/mcp/", "/mcp/mcp", "/mcp/mcp/", "/mcp?a=b", "/%6dcp"}
 	belowMCP := []string{"/mcp/tickets/7", "/mcp/mcp/x", "/mcp/mcpx", "/mcp/MCP", "/mcp/mcp;b"}
 	belowRoot := slices.Concat(endpoints, belowMCP, []string{"/admin/export", "/mcp;a", "/mcp%2F"})
+
 	for fields, c := range map[string]struct{ open, closed []string }{
 		"mcp: {}, path: /mcp":                   {endpoints, belowMCP},
 		"mcp: {}, path: /mcp, upstream_path: /": {endpoints, belowMCP},
 		"mcp: {}, path: /mcp/":                  {endpoints, belowMCP},
 		"mcp: {at_root: true}":                  {[]string{"/"}, belowRoot},
-		"mcp: {}":                               {open: belowRoot}, // as release 0.3 has stored them
+		"mcp: {}":                               {open: belowRoot}, // routes as release 0.3 stored them
 		"mcp: {}, path: /":                      {open: belowRoot},
 	} {
 		t.Run(fields, func(t *testing.T) {
 			t.Parallel()
 			server := &mcpServer{}
 			mesh := newTestMesh(t, options{routes: strings.Replace(endpointRoutes, "FIELDS", fields, 1), app: server})
+
 			for _, group := range []string{"okta/eng", "okta/ops", "okta/sre"} {
 				token, _ := mesh.signInAs(group)
 				first := mesh.callMCP(token, rpc("initialize", "{}"))
 				first.URL.Opaque = c.open[0]
 				session := "Mcp-Session-Id: " + mesh.do(first).Header.Get("Mcp-Session-Id")
+
 				for _, path := range slices.Concat(c.open, c.closed) {
 					want := group == "okta/sre" || slices.Contains(c.open, path)
 					for _, call := range [][2]string{
@@ -55,15 +58,17 @@ func TestARuleForToolsOpensOnlyTheEndpoint(t *testing.T) {
 						r.Method, r.URL.Opaque = call[0], path
 						res := mesh.do(r)
 						if got := server.calls.Load() > before; got != want {
-							t.Errorf("%s: %s %s %s: %s %s", group, call[0], path, call[1], res.Status, res.body)
+							t.Errorf("group %s: %s %s %s returned %s %s, want it forwarded to the server = %v",
+								group, call[0], path, call[1], res.Status, res.body, want)
 						}
 					}
+
 					predicted, err := target.Predict(mesh.config, policy.Request{
 						Principal: identity.Identity{Subject: "okta/00u1", Groups: []string{group}}, Method: http.MethodDelete,
 						Host: "tools.example.com", Region: "eu-west", SourceIP: netip.MustParseAddr("192.0.2.1"), Now: time.Now(),
 					}, path, target.EveryRegion)
 					if got := err == nil && predicted.Allow; got != want {
-						t.Errorf("%s: %s: predicted %+v, %v", group, path, predicted, err)
+						t.Errorf("group %s, path %s: Predict = %+v, %v, want allowed = %v", group, path, predicted, err, want)
 					}
 				}
 			}
@@ -89,12 +94,14 @@ func TestToolRuleAdmitsNoPlainHTTPAtTheEndpoint(t *testing.T) {
 				r.Method = method
 				r.Header.Set("Accept", "*/*")
 				if res := mesh.do(r); (calls.Load() > before) != want {
-					t.Errorf("%s: %s: %s: %s", fields, group, method, res.Status)
+					t.Errorf("route with %s, group %s: plain %s returned %s, want it forwarded to the application = %v",
+						fields, group, method, res.Status, want)
 				}
 			}
 
 			if res := mesh.do(mesh.callMCP(token, "")); strings.Contains(res.body, "tickets") != want {
-				t.Errorf("%s: %s asks for an event stream: %s %s", fields, group, res.Status, res.body)
+				t.Errorf("route with %s, group %s: event stream request returned %s %s, want the application's JSON passed on = %v",
+					fields, group, res.Status, res.body, want)
 			}
 		}
 	}

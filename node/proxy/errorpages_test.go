@@ -40,11 +40,12 @@ identity_providers: [partner]
 allow: [{authenticated: true}]
 `
 
-func TestAPageSaysWhatTheOwnerWroteToThoseWhoAreSignedIn(t *testing.T) {
+func TestErrorPagesShowRouteDetailsOnlyToSignedInUsers(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: wordsYAML, age: func() (time.Duration, bool) { return time.Minute, true }})
 	finance, _ := mesh.signInAs("okta/finance")
 	sales, _ := mesh.signInAs("okta/<sales>")
+
 	for name, test := range map[string]struct {
 		host, code string
 		cookie     *http.Cookie
@@ -65,11 +66,11 @@ func TestAPageSaysWhatTheOwnerWroteToThoseWhoAreSignedIn(t *testing.T) {
 		res := mesh.asBrowser(http.MethodGet, test.host, "Accept: text/html", test.cookie)
 		for _, text := range test.texts {
 			if res.code() != test.code || !strings.Contains(res.body, text) {
-				t.Errorf("%s: %s, want %s with %q:\n%s", name, res.code(), test.code, text, res.body)
+				t.Errorf("%s: response code = %s, want %s with %q; page:\n%s", name, res.code(), test.code, text, res.body)
 			}
 		}
 		if _, main, _ := strings.Cut(res.body, "<main"); strings.Contains(main, test.hidden) {
-			t.Errorf("%s: the page says %q", name, test.hidden)
+			t.Errorf("%s: the page contains %q, want it hidden", name, test.hidden)
 		}
 	}
 }

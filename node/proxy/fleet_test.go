@@ -36,7 +36,8 @@ func fleetServer(name, region string) string {
 	return fmt.Sprintf("- {server: %q, url: 'ssh://%s.localhost:TCP', region: %q, host_key: %s}\n", name, name, region, hostKey)
 }
 
-// fleetMesh has a proxy in each of two regions. Its gateway says which it is, and to which server it belongs.
+// fleetMesh has a proxy in each of two regions. Each proxy's SSH gateway first writes the proxy's name and
+// the upstream's URL to the client.
 type fleetMesh struct {
 	tcpMesh
 	dials *atomic.Int32
@@ -47,12 +48,13 @@ func newFleetMesh(t testing.TB, servers string) fleetMesh {
 	two, dials := newFarMesh(t, options{}, "us"), new(atomic.Int32)
 	for name, p := range map[string]interface{ SetGateway(string, gateway.Func) }{"eu": two.near, "us": two.far[0]} {
 		p.SetGateway("ssh", func(s *gateway.Stream) error {
-			_, _ = io.ReadFull(s.Server, make([]byte, 1)) // the server has counted it
+			_, _ = io.ReadFull(s.Server, make([]byte, 1)) // wait until the server has counted the connection
 			url, _, _ := strings.Cut(s.Upstream.URL, ".")
 			fmt.Fprint(s.Client, name, " ", url, " ")
 			return lineGateway(s)
 		})
 	}
+
 	mesh := tcpMesh{two.testMesh, listenTCP(t, func(c net.Conn) {
 		dials.Add(1)
 		_, _ = c.Write([]byte{1})
@@ -62,7 +64,8 @@ func newFleetMesh(t testing.TB, servers string) fleetMesh {
 	return fleetMesh{mesh, dials}
 }
 
-// open returns a tunnel, or the code of the refusal.
+// open opens a tunnel to a server and requests an account. If the proxy refuses, it returns the response
+// code instead.
 func (mesh fleetMesh) open(server string, cookie *http.Cookie, account string) (*websocket.Conn, string) {
 	mesh.t.Helper()
 	ws, resp, err := mesh.dial(server+".ssh.example.com", mesh.port, cookie, tunnel.HeaderGateways, "ssh")
@@ -78,7 +81,7 @@ func (mesh fleetMesh) open(server string, cookie *http.Cookie, account string) (
 	return ws, ""
 }
 
-func TestAFleetConnectsOnlyToAServerThatIsAllowed(t *testing.T) {
+func TestFleetRouteConnectsOnlyToAllowedServers(t *testing.T) {
 	t.Parallel()
 	const denied, unknown = "denied", "no_such_server"
 	for servers, want := range map[string]map[string]string{
@@ -97,30 +100,35 @@ func TestAFleetConnectsOnlyToAServerThatIsAllowed(t *testing.T) {
 				got, wantDials = strings.TrimSuffix(got, " welcome\n"), 1
 				_ = ws.CloseNow()
 			}
+
 			predicted, err := target.Predict(mesh.config, policy.Request{Method: http.MethodConnect, Region: "eu-west",
 				Principal: identity.Identity{Subject: "okta/00u1", Groups: []string{"okta/finance"}}, Now: mesh.now,
 				Host: strings.ToLower(server) + ".ssh.example.com", SourceIP: netip.MustParseAddr("127.0.0.1")},
 				resource.TunnelPrefix+mesh.port, nil)
 			if err != nil || predicted.Allow != (ws != nil) {
-				t.Errorf("%s: the prediction is %+v: %v", server, predicted, err)
+				t.Errorf("server %s: Predict = %+v, %v, want it to agree with the proxy's decision", server, predicted, err)
 			}
 			if dials := mesh.dials.Swap(0); got != want || dials != wantDials {
-				t.Errorf("%s: %q after %d connections, want %q", server, got, dials, want)
+				t.Errorf("server %s: result = %q after %d upstream connections, want %q after %v",
+					server, got, dials, want, wantDials)
 			}
 		}
+
 		_, known := mesh.open("web-1", nil, "")
 		if _, other := mesh.open("web-", nil, ""); known != other || known == "" {
-			t.Errorf("a stranger gets %q for a server, and %q for none", known, other)
+			t.Errorf("an unauthenticated client gets the code %q for an existing server and %q for an unknown one, want the same refusal",
+				known, other)
 		}
-		for _, r := range mesh.kind(audit.KindDecision, len(want)) {
+
+		for _, r := range mesh.awaitRecords(audit.KindDecision, len(want)) {
 			if !strings.HasPrefix(r.Host, r.Detail["server"]+".ssh.") {
-				t.Errorf("the record of %s has the server %q", r.Host, r.Detail["server"])
+				t.Errorf("the decision record for host %s has server %q, want the host's first label", r.Host, r.Detail["server"])
 			}
 		}
 	}
 }
 
-func TestAccessEndsWhenTheServerOrTheAccountGoes(t *testing.T) {
+func TestFleetSessionEndsWhenServerOrAccountIsRemoved(t *testing.T) {
 	t.Parallel()
 	first := fleetServer("web-1", "eu-west")
 	both := first + fleetServer("web-2", "eu-west")
@@ -132,66 +140,69 @@ func TestAccessEndsWhenTheServerOrTheAccountGoes(t *testing.T) {
 		mesh := newFleetMesh(t, both)
 		ws, _ := mesh.open("web-2", mesh.ana(), "ana")
 		if got, _ := readTunnel(t, ws, "welcome\n"); !strings.HasSuffix(got, "welcome\n") {
-			t.Fatalf("%s: %q", name, got)
+			t.Fatalf("%s: before the change, the client read %q, want the welcome line", name, got)
 		}
+
 		mesh.apply(mesh.yaml(after))
 		if got, _ := readTunnel(t, ws, ""); !strings.Contains(got, "no longer have access") {
-			t.Errorf("%s: %q", name, got)
+			t.Errorf("%s: after the change, the client read %q, want \"no longer have access\"", name, got)
 		}
 		_ = ws.CloseNow()
 	}
 }
 
-func TestAClientCannotNameTheAccountAsRulesDo(t *testing.T) {
+func TestClientCannotRequestOwnPlaceholderAsAccount(t *testing.T) {
 	t.Parallel()
 	mesh := newFleetMesh(t, fleetServer("*", ""))
 	ws, _ := mesh.open("web-1", mesh.ana(), "(own)")
 	defer ws.CloseNow()
 	if got, _ := readTunnel(t, ws, "welcome\n"); !strings.Contains(got, "may not use this account") {
-		t.Errorf("the user reads %q", got)
+		t.Errorf("the client read %q, want \"may not use this account\"", got)
 	}
 }
 
-func TestDoctorSaysThatItChecksNoServerOfAFleet(t *testing.T) {
+func TestDoctorReportsThatFleetServersAreNotChecked(t *testing.T) {
 	t.Parallel()
 	mesh := newFleetMesh(t, fleetServer("web-1", "eu-west"))
 	targets := mesh.proxy.Targets()
 	if len(targets) != 1 || !strings.Contains(fmt.Sprint(targets[0].LogIn(t.Context(), "", patience)), "do not check a fleet's servers") {
-		t.Errorf("the targets are %+v", targets)
+		t.Errorf("doctor's targets = %+v, want one whose login check says that a fleet's servers are not checked", targets)
 	}
 }
 
-// BenchmarkFleet opens a tunnel to the last server of a route, and names an account. The CPU time contains the
-// client and the server.
+// BenchmarkFleet opens a tunnel to the last server of a route and requests an account. The CPU time
+// includes the client and the server.
 func BenchmarkFleet(b *testing.B) {
 	for _, size := range []int{1, 5000} {
 		var servers strings.Builder
 		for i := 1; i < size; i++ {
 			fmt.Fprintf(&servers, "- {server: s%d, url: 'ssh://10.0.%d.%d:TCP', host_key: %s}\n", i, i/250, i%250, hostKey)
 		}
+
 		mesh := newFleetMesh(b, servers.String()+fleetServer("web-1", "eu-west"))
 		cookie := mesh.ana()
 		login := func() {
 			ws, refusal := mesh.open("web-1", cookie, "deploy")
 			if ws == nil {
-				b.Fatal(refusal)
+				b.Fatalf("the proxy refused the tunnel with the code %s", refusal)
 			}
 			defer ws.CloseNow()
 			for got := ""; !strings.HasSuffix(got, "welcome\n"); {
 				_, message, err := ws.Read(b.Context())
 				if got += string(message); err != nil {
-					b.Fatal(got, err)
+					b.Fatalf("reading the welcome line: got %q and error %v", got, err)
 				}
 			}
 		}
-		login() // which makes the plan
+
+		login() // the first login builds the route plan
 		b.Run(fmt.Sprint(size), func(b *testing.B) {
 			b.ReportAllocs()
-			before := cpu(b)
+			before := cpuTime(b)
 			for b.Loop() {
 				login()
 			}
-			b.ReportMetric(float64((cpu(b)-before).Microseconds())/float64(b.N), "cpu-µs/op")
+			b.ReportMetric(float64((cpuTime(b)-before).Microseconds())/float64(b.N), "cpu-µs/op")
 		})
 	}
 }

@@ -11,7 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-func TestFleetCommandsNameServerAndAccount(t *testing.T) {
+func TestFleetCommandRecordNamesServerAndAccount(t *testing.T) {
 	t.Parallel()
 	two := newFarMesh(t, options{}, "us")
 	two.near.SetGateway("ssh", func(s *gateway.Stream) error {
@@ -31,13 +31,13 @@ func TestFleetCommandsNameServerAndAccount(t *testing.T) {
 
 	ws, refusal := mesh.open("web-5", mesh.ana(), "deploy")
 	if ws == nil {
-		t.Fatal(refusal)
+		t.Fatalf("the proxy refused the tunnel with the code %s", refusal)
 	}
 	defer ws.CloseNow()
 
 	var command audit.Record
 	mesh.eventually("the command is recorded", func() bool {
-		for _, r := range mesh.kind(audit.KindOutcome, 1) {
+		for _, r := range mesh.awaitRecords(audit.KindOutcome, 1) {
 			if r.IsEvent() {
 				command = r
 			}
@@ -47,6 +47,6 @@ func TestFleetCommandsNameServerAndAccount(t *testing.T) {
 
 	if command.Detail["account"] != "deploy" || command.Detail["server"] != "web-5" ||
 		command.SourceIP == "" || command.Host != "web-5.ssh.example.com:"+mesh.port {
-		t.Errorf("the command is recorded as %+v", command)
+		t.Errorf("command record = %+v, want account deploy, server web-5, a source IP and the server's host", command)
 	}
 }

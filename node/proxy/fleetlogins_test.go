@@ -25,13 +25,13 @@ import (
 	loginprobe "github.com/iapmesh/iapmesh/node/internal/gateway/probe"
 )
 
-// sshFleet has one SSH server that stands for web-1 and web-2, and answers the probes. Its gateway reports the
-// result of a user's login that the test names.
+// sshFleet is a fleet route with one SSH server, which stands in for both web-1 and web-2 and answers login
+// probes. Its gateway reports whichever result the test specifies for a user's login.
 type sshFleet struct {
 	fleetMesh
-	trustsCA atomic.Bool
-	passed   atomic.Int64
-	hostKey  string
+	trustsCA    atomic.Bool
+	clockOffset atomic.Int64
+	hostKey     string
 }
 
 func newSSHFleet(t *testing.T, names ...string) *sshFleet {
@@ -52,7 +52,7 @@ func newSSHFleet(t *testing.T, names ...string) *sshFleet {
 	}}
 	server.AddHostKey(must.Get(ssh.NewCertSigner(cert, signer)))
 
-	mesh := newTestMesh(t, options{now: func() time.Time { return time.Now().Add(time.Duration(f.passed.Load())) }})
+	mesh := newTestMesh(t, options{now: func() time.Time { return time.Now().Add(time.Duration(f.clockOffset.Load())) }})
 	f.tcpMesh = tcpMesh{mesh, listenTCP(t, func(c net.Conn) {
 		if conn, _, _, err := ssh.NewServerConn(c, server); err == nil {
 			_ = conn.Wait()
@@ -101,19 +101,19 @@ func (f *sshFleet) login(t *testing.T, server, accountAndResult string) {
 	t.Helper()
 	ws, refusal := f.open(server, f.ana(), accountAndResult)
 	if ws == nil {
-		t.Fatal(refusal)
+		t.Fatalf("the proxy refused the tunnel with the code %s", refusal)
 	}
 	defer ws.CloseNow()
 	_, _ = readTunnel(t, ws, "done\n")
 }
 
-// awaitProbe returns the host of the first probe, once it has ended.
+// awaitProbe waits until a login probe has finished, and returns the host that it probed.
 func (f *sshFleet) awaitProbe() (host string) {
 	f.t.Helper()
-	f.eventually("a probe", func() bool {
-		for _, r := range f.kind(audit.KindDecision, 1) {
+	f.eventually("a login probe has finished", func() bool {
+		for _, r := range f.awaitRecords(audit.KindDecision, 1) {
 			ended := func(o audit.Record) bool { return o.RequestID == r.RequestID }
-			if r.Detail[audit.DetailLoginCheck] != "" && slices.ContainsFunc(f.kind(audit.KindOutcome, 1), ended) {
+			if r.Detail[audit.DetailLoginCheck] != "" && slices.ContainsFunc(f.awaitRecords(audit.KindOutcome, 1), ended) {
 				host = r.Host
 			}
 		}
@@ -129,27 +129,27 @@ func (f *sshFleet) warnings() (text string) {
 	return text
 }
 
-func TestFleetThatDoesNotTrustTheCAIsAWarning(t *testing.T) {
+func TestFleetThatDoesNotTrustCARaisesWarning(t *testing.T) {
 	t.Parallel()
 	for probed, names := range map[string][]string{"web-1": {"*"}, "web-2": {"web-1", "web-2"}} {
 		f := newSSHFleet(t, names...)
 
 		f.login(t, "web-1", "deploy is refused")
-		f.eventually("a warning", func() bool { return f.warnings() != "" })
+		f.eventually("the proxy reports a login warning", func() bool { return f.warnings() != "" })
 		if got := f.warnings(); !strings.Contains(got, "server "+probed) || !strings.Contains(got, "ssh-ca fleet") {
-			t.Errorf("%v: %s", names, got)
+			t.Errorf("servers %v: warning = %s, want it to name the server %v and \"ssh-ca fleet\"", names, got, probed)
 		}
 
-		f.passed.Store(int64(15 * time.Second))
+		f.clockOffset.Store(int64(15 * time.Second))
 		failing := f.proxy.FailingUpstreams()
 		if len(failing) != 1 || !strings.HasPrefix(failing[0].Err.Error(), health.LoginFailure) ||
 			health.UpstreamCode(failing[0].Err) != diag.WarnUpstreamLogin {
-			t.Errorf("%v: failing upstreams: %v", names, failing)
+			t.Errorf("servers %v: failing upstreams = %v, want one login failure", names, failing)
 		}
 
 		f.login(t, "web-1", "deploy works")
 		if got := f.warnings(); got != "" {
-			t.Errorf("%v: after a successful login: %s", names, got)
+			t.Errorf("servers %v: warning after a successful login = %s, want none", names, got)
 		}
 	}
 }
@@ -162,10 +162,10 @@ func TestFleetWarnsAfterItsServersWereReplaced(t *testing.T) {
 	f.setServers("web-2")
 	f.login(t, "web-2", "deploy is refused")
 
-	f.eventually("a warning", func() bool { return strings.Contains(f.warnings(), "server web-2") })
+	f.eventually("the proxy warns about the server web-2", func() bool { return strings.Contains(f.warnings(), "server web-2") })
 }
 
-func TestOneRefusingServerOfAFleetIsNoWarning(t *testing.T) {
+func TestSingleRefusingFleetServerRaisesNoWarning(t *testing.T) {
 	t.Parallel()
 	f := newSSHFleet(t, "*")
 	f.trustsCA.Store(true)
@@ -175,7 +175,7 @@ func TestOneRefusingServerOfAFleetIsNoWarning(t *testing.T) {
 	f.login(t, "web-2", "deploy is refused")
 
 	if host := f.awaitProbe(); host != "web-1.ssh.example.com" || f.warnings() != "" {
-		t.Errorf("the probe went to %s; warnings: %q", host, f.warnings())
+		t.Errorf("the probe went to %s with warnings %q, want web-1.ssh.example.com and no warning", host, f.warnings())
 	}
 }
 
@@ -187,7 +187,7 @@ func TestFleetProbeAvoidsMistypedServers(t *testing.T) {
 	f.login(t, "web-2", "deploy is refused")
 
 	if host := f.awaitProbe(); host != "web-2.ssh.example.com" {
-		t.Errorf("the probe went to %s", host)
+		t.Errorf("the probe went to %s, want web-2.ssh.example.com", host)
 	}
 }
 
@@ -200,16 +200,17 @@ func TestPersonalAccountsWarnOnlyForSeveralUsers(t *testing.T) {
 		f.login(t, server, "bob is refused")
 	}
 	if got := f.warnings(); got != "" {
-		t.Errorf("one user has raised %q", got)
+		t.Errorf("warning after one user's failed logins = %q, want none", got)
 	}
 
 	f.login(t, "web-1", "ana is refused")
 	if got := f.warnings(); !strings.Contains(got, "personal accounts of several users") {
-		t.Errorf("after two users: %q", got)
+		t.Errorf("warning after two users' failed logins = %q, want it to mention the personal accounts of several users",
+			got)
 	}
 
-	f.passed.Store(int64(time.Hour))
+	f.clockOffset.Store(int64(time.Hour))
 	if got := f.warnings(); got != "" {
-		t.Errorf("an hour later: %q", got)
+		t.Errorf("warning an hour later = %q, want none", got)
 	}
 }

@@ -35,8 +35,9 @@ func (mesh *testMesh) asBrowser(method, host, headers string, cookie *http.Cooki
 	return mesh.do(r)
 }
 
-// The browser sends the session cookie of such an application with the requests of all sites.
-func TestOnlyNamedSitesShowAnApplicationInAFrame(t *testing.T) {
+// For a route with frame_origins, browsers send the session cookie with requests from any site, so the
+// proxy must check where each request comes from.
+func TestOnlyFrameOriginsMayEmbedApplication(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: frameYAML})
 	const portal, evil = "\nReferer: https://portal.example.org/", "\nReferer: https://evil.example/"
@@ -57,14 +58,14 @@ func TestOnlyNamedSitesShowAnApplicationInAFrame(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			if res := mesh.asBrowser(tc.method, "billing.example.com", tc.headers, mesh.ana()); res.StatusCode != tc.want {
-				t.Errorf("%d %s, want %d", res.StatusCode, res.code(), tc.want)
+				t.Errorf("response = %d %s, want status %d", res.StatusCode, res.code(), tc.want)
 			}
 		})
 	}
 }
 
-// Identity providers do not let themselves be shown in frames.
-func TestInAFrameTheUserIsAskedToSignInOutsideOfIt(t *testing.T) {
+// Identity providers refuse to be shown in frames, so the sign-in must open in a new tab.
+func TestSignInFromFrameOpensInNewTab(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: frameYAML})
 	for host, want := range map[string]struct{ code, ancestors, text string }{
@@ -76,27 +77,29 @@ func TestInAFrameTheUserIsAskedToSignInOutsideOfIt(t *testing.T) {
 		if res.code() != want.code || !strings.HasSuffix(policy, "; frame-ancestors "+want.ancestors) ||
 			res.Header.Get("X-Frame-Options") != "" || !strings.Contains(res.body, want.text) ||
 			!strings.Contains(res.body, `href="/.iapmesh/sign_in?rd=%2Fx%3Fy" target="_blank"`) {
-			t.Errorf("%s: %s, policy %s: %s", host, res.code(), policy, res.body)
+			t.Errorf("%s: got code %s with CSP %s, want %+v, no X-Frame-Options and a sign-in link to a new tab; page: %s",
+				host, res.code(), policy, want, res.body)
 		}
 	}
 }
 
-func TestARenewedCookieWorksInFrames(t *testing.T) {
+func TestRenewedCookieIsSameSiteNoneWithFrameOrigins(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: frameYAML})
 	cookies, _ := mesh.renewable(40*time.Minute, nil)
+
 	r := mesh.request(http.MethodGet, "billing.example.com", "/", cookies[0])
 	r.AddCookie(cookies[1])
 	if set := mesh.do(r).Header.Get("Set-Cookie"); !strings.Contains(set, "; Secure; SameSite=None") {
-		t.Errorf("Set-Cookie %q", set)
+		t.Errorf("Set-Cookie = %q, want Secure and SameSite=None", set)
 	}
 }
 
-func TestABrowserStaysAtItsInstanceInFrames(t *testing.T) {
+func TestAffinityCookieIsSameSiteNoneWithFrameOrigins(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: strings.Replace(frameYAML, "frame_origins", "affinity: true\nframe_origins", 1)})
 	if set := mesh.get("billing.example.com", "/", mesh.ana()).Cookies(); len(set) != 1 ||
 		set[0].SameSite != http.SameSiteNoneMode {
-		t.Errorf("cookies %v", set)
+		t.Errorf("cookies = %v, want one affinity cookie with SameSite=None", set)
 	}
 }

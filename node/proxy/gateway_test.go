@@ -23,7 +23,7 @@ import (
 
 const (
 	hostKey = `"ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIOMqqnkVzrm0SdG6UOoqKLsabgH5C9okWi0dh2l9GKJl"`
-	// TCP is the port of the application.
+	// The placeholder TCP is replaced with the application's port.
 	gatewayYAML = `---
 kind: Route
 name: db
@@ -40,7 +40,8 @@ func withoutGateway(routes string) string {
 	return before
 }
 
-// newGatewayMesh has an application that echoes, behind this gateway. If far names a node, that one runs it.
+// newGatewayMesh returns a mesh with an echo server behind the gateway serve. If far names a node in
+// another region, that node runs the gateway.
 func newGatewayMesh(t *testing.T, serve gateway.Func, far ...string) tcpMesh {
 	t.Helper()
 	two := newFarMesh(t, options{}, far...)
@@ -53,7 +54,8 @@ func newGatewayMesh(t *testing.T, serve gateway.Func, far ...string) tcpMesh {
 	return mesh
 }
 
-// lineGateway takes an account in the first line, and then copies. At the end it says why.
+// lineGateway is a minimal gateway. It reads an account name from the first line, authorizes it, and then
+// copies data in both directions. At the end, it tells the client why the connection closed.
 func lineGateway(s *gateway.Stream) error {
 	in := bufio.NewReader(s.Client)
 	account, _ := in.ReadString('\n')
@@ -67,7 +69,7 @@ func lineGateway(s *gateway.Stream) error {
 	return err
 }
 
-// logIn sends the first line.
+// logIn opens a tunnel to the route db and sends the account as the first line.
 func (mesh tcpMesh) logIn(cookie *http.Cookie, account string) *websocket.Conn {
 	mesh.t.Helper()
 	ws, _, err := mesh.dial("db.example.com", mesh.port, cookie, tunnel.HeaderGateways, "ssh, postgres")
@@ -76,13 +78,15 @@ func (mesh tcpMesh) logIn(cookie *http.Cookie, account string) *websocket.Conn {
 	}
 	mesh.t.Cleanup(func() { _ = ws.CloseNow() })
 	ws.SetReadLimit(-1)
+
 	if err := ws.Write(mesh.t.Context(), websocket.MessageBinary, []byte(account+"\n")); err != nil {
 		mesh.t.Fatal(err)
 	}
 	return ws
 }
 
-// readTunnel returns the data up to a text, or else all of it and how it has ended: "end", or a reason.
+// readTunnel reads from the tunnel until the data ends with until. If until is empty or never arrives, it
+// returns all data and how the tunnel ended: "end" or a reason.
 func readTunnel(t *testing.T, ws *websocket.Conn, until string) (data, end string) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), patience)
@@ -103,7 +107,7 @@ func readTunnel(t *testing.T, ws *websocket.Conn, until string) (data, end strin
 	return all.String(), ""
 }
 
-func TestAGatewayDecidesAgainWithTheAccount(t *testing.T) {
+func TestGatewayAuthorizesAgainWithRequestedAccount(t *testing.T) {
 	t.Parallel()
 	mesh := newGatewayMesh(t, lineGateway)
 	for i, tc := range []struct{ account, reason string }{
@@ -115,26 +119,31 @@ func TestAGatewayDecidesAgainWithTheAccount(t *testing.T) {
 	} {
 		ws := mesh.logIn(mesh.ana(), tc.account)
 		got, end := readTunnel(t, ws, "welcome\n")
-		records := mesh.kind(audit.KindDecision, 0) // without waiting
+
+		records := mesh.awaitRecords(audit.KindDecision, 0) // 0 returns the current records without waiting
 		if len(records) != 2*(i+1) {
-			t.Fatalf("%.20q: %d decisions", tc.account, len(records))
+			t.Fatalf("account %.20q: %d decision records so far, want two per connection", tc.account, len(records))
 		}
+
 		first, second := records[2*i], records[2*i+1]
 		account := second.Detail["account"]
 		if first.Decision != audit.Allow || first.Detail["account"] != "" || second.RequestID != first.RequestID ||
 			second.Actor.Email != "ana@example.com" || second.Host != first.Host || len(account) > 200 ||
 			len(tc.account) < 100 && account != tc.account || !strings.Contains(second.Reason, tc.reason) ||
 			(second.Decision == audit.Allow) != (tc.reason == "") {
-			t.Errorf("%.20q: %+v\nthen %+v", tc.account, first, second)
+			t.Errorf("account %.20q: decision records =\n%+v\n%+v\nwant an allow without an account, then a decision for the account with the reason %q (an allow if that is empty)",
+				tc.account, first, second, tc.reason)
 		}
+
 		if tc.reason != "" && (end != "end" || !strings.HasPrefix(got, "iapmesh: You may not use this account.") ||
 			!strings.HasSuffix(got, "(request "+first.RequestID+")")) {
-			t.Errorf("%.20q: the user reads %q, then %q", tc.account, got, end)
+			t.Errorf("account %.20q: the client read %q and then %q, want the refusal with the request ID and then \"end\"",
+				tc.account, got, end)
 		}
 	}
 }
 
-func TestAGatewaySaysWhyAccessHasEnded(t *testing.T) {
+func TestGatewayTellsClientWhyAccessEnded(t *testing.T) {
 	t.Parallel()
 	change := func(old, to string) func(tcpMesh, string) {
 		return func(mesh tcpMesh, _ string) { mesh.apply(mesh.yaml(strings.Replace(gatewayYAML, old, to, 1))) }
@@ -146,6 +155,7 @@ func TestAGatewaySaysWhyAccessHasEnded(t *testing.T) {
 	}
 	to := func(fields, audit string) func(tcpMesh, string) { return change(gatewayYAML, with(fields, audit)) }
 	const reconnect, input = "has changed. Connect again", "content: true, input: true"
+
 	for name, tc := range map[string]struct {
 		before       string
 		end          func(mesh tcpMesh, sid string)
@@ -176,28 +186,31 @@ func TestAGatewaySaysWhyAccessHasEnded(t *testing.T) {
 				}
 				return err
 			})
+
 			mesh.apply(mesh.yaml(tc.before))
 			cookie, sid := mesh.signInAs("okta/finance")
 			ws := mesh.logIn(cookie, "reader")
 			readTunnel(t, ws, "\n")
+
 			tc.end(mesh, sid)
 			if got, end := readTunnel(t, ws, ""); !strings.Contains(got, tc.says) || end != tc.reason {
-				t.Errorf("the user reads %q, then %q", got, end)
+				t.Errorf("the client read %q and then the reason %q, want a text with %q and the reason %q",
+					got, end, tc.says, tc.reason)
 			}
 			if tc.before != tcp {
 				if err := <-again; err != nil {
-					t.Errorf("dial after the end: %v", err)
+					t.Errorf("the gateway's Dial after access ended: got error %v, want success", err)
 				}
 			}
 		})
 	}
 }
 
-func TestOnlyTheNodeOfTheApplicationRunsTheGateway(t *testing.T) {
+func TestGatewayRunsOnlyInUpstreamRegion(t *testing.T) {
 	t.Parallel()
 	long := strings.Repeat("all of it ", 50_000)
 	mesh := newGatewayMesh(t, func(s *gateway.Stream) error {
-		_, _ = s.Client.Read(make([]byte, 1)) // and not the rest
+		_, _ = s.Client.Read(make([]byte, 1)) // leave the rest of the input unread
 		password, err := s.Secret("db-reader")
 		_, missing := s.Secret("db-owner")
 		fmt.Fprint(s.Client, s.User, " ", s.Upstream.Region, " ", s.TLS.ServerName, " ", password, err, "\n",
@@ -206,27 +219,31 @@ func TestOnlyTheNodeOfTheApplicationRunsTheGateway(t *testing.T) {
 		return &gateway.Notice{Text: "for the user", Err: errors.New("for the record")}
 	}, "us")
 	mesh.storeSecrets("db-reader", map[string]string{"assert/us-east/_": "of us\n", "assert/eu-west/_": "of eu"})
-	mesh.commit(func(c *keyring.Contents) { // one for all regions counts as missing
+	mesh.commit(func(c *keyring.Contents) { // a secret that is shared with all regions must count as missing
 		s := &keyring.Secret{RecipientGroup: keyring.GroupProxies, Name: keyring.UserSecret("db-owner")}
 		c.Secrets = maps.Clone(c.Secrets)
 		c.Secrets[s.RecipientGroup+"/"+s.Name] = s
 	})
+
 	ws := mesh.logIn(mesh.ana(), long)
 	got, end := readTunnel(t, ws, "")
 	if !strings.HasPrefix(got, "ana@example.com us-east 127.0.0.1 of us<nil>\niapmesh: The credentials") ||
 		!strings.HasSuffix(got, long) || end != "for the user" {
-		t.Errorf("the user reads %d bytes, %.200q, then %q", len(got), got, end)
+		t.Errorf("the client read %d bytes, %.200q, and then %q; want the us-east gateway's complete output and then \"for the user\"",
+			len(got), got, end)
 	}
+
 	_ = ws.CloseNow()
-	for _, o := range mesh.kind(audit.KindOutcome, 2) {
+	for _, o := range mesh.awaitRecords(audit.KindOutcome, 2) {
 		if (o.Reason == "for the record") != (o.Region == "us-east") {
-			t.Errorf("outcome %+v", o)
+			t.Errorf("outcome record = %+v, want the reason \"for the record\" only in us-east", o)
 		}
 	}
 }
 
-// The tunnel cannot read that the user has left: the gateway takes nothing while it writes.
-func TestAGatewayEndsWhenTheUserIsLost(t *testing.T) {
+// While the gateway only writes, the tunnel cannot detect the client's disconnect by reading, because the
+// gateway consumes no input.
+func TestWritingGatewayEndsWhenClientDisconnects(t *testing.T) {
 	t.Parallel()
 	ended := make(chan error, 1)
 	mesh := newGatewayMesh(t, func(s *gateway.Stream) (err error) {
@@ -237,32 +254,35 @@ func TestAGatewayEndsWhenTheUserIsLost(t *testing.T) {
 		ended <- s.Permit.Err()
 		return err
 	})
+
 	_ = mesh.logIn(mesh.ana(), "never read").CloseNow()
-	if mesh.kind(audit.KindOutcome, 1); <-ended != nil {
-		t.Error("access has ended")
+	if mesh.awaitRecords(audit.KindOutcome, 1); <-ended != nil {
+		t.Error("Permit.Err is set after the client disconnected, want nil because access was not withdrawn")
 	}
 }
 
-func TestAGatewayRouteIsNeverAPlainTunnel(t *testing.T) {
+func TestGatewayRouteNeverFallsBackToPlainTunnel(t *testing.T) {
 	t.Parallel()
 	mesh := newGatewayMesh(t, nil)
 	for gateways, want := range map[string]string{"": "old_client", "ssh": "old_client", "postgres": "no_gateway"} {
 		_, res, err := mesh.dial("db.example.com", mesh.port, mesh.ana(), tunnel.HeaderGateways, gateways)
 		if err == nil || res == nil || res.Header.Get("X-Iapmesh-Response") != want {
-			t.Errorf("%q: %v %+v, want %s", gateways, err, res, want)
+			t.Errorf("client with gateways %q: got error %v and response %+v, want a refusal with the code %s",
+				gateways, err, res, want)
 		}
 	}
 }
 
-// The application echoes, which is no answer to a request of HTTP.
-func TestDoctorOnlyConnectsToTheApplicationOfAGateway(t *testing.T) {
+// The server only echoes, so an HTTP check would fail. Doctor must do no more than connect.
+func TestDoctorOnlyConnectsToGatewayUpstream(t *testing.T) {
 	t.Parallel()
 	mesh := newGatewayMesh(t, nil)
 	targets := mesh.proxy.Targets()
 	if len(targets) != 1 {
-		t.Fatalf("%d targets", len(targets))
+		t.Fatalf("doctor has %d targets, want 1", len(targets))
 	}
+
 	if status, err := targets[0].Try(t.Context()); status != 0 || err != nil {
-		t.Errorf("%d, %v", status, err)
+		t.Errorf("Try = %d, %v, want 0 and no error", status, err)
 	}
 }

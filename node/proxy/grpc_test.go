@@ -24,7 +24,7 @@ import (
 	grpcstatus "google.golang.org/grpc/status"
 )
 
-// serveGRPC starts the application of gRPC's own interoperability tests, and returns its address.
+// serveGRPC starts the server of grpc-go's interoperability tests, and returns its address.
 func serveGRPC(t *testing.T, o ...grpc.ServerOption) string {
 	t.Helper()
 	l, err := (&net.ListenConfig{}).Listen(t.Context(), "tcp", "127.0.0.1:0")
@@ -38,7 +38,7 @@ func serveGRPC(t *testing.T, o ...grpc.ServerOption) string {
 	return l.Addr().String()
 }
 
-// dialGRPC makes a client of grpc.example.com.
+// dialGRPC returns a gRPC client that connects to address with the authority grpc.example.com.
 func dialGRPC(t *testing.T, address string) *grpc.ClientConn {
 	t.Helper()
 	c, err := grpc.NewClient("passthrough:///"+address, grpc.WithAuthority("grpc.example.com"),
@@ -50,8 +50,9 @@ func dialGRPC(t *testing.T, address string) *grpc.ClientConn {
 	return c
 }
 
-// callAll runs the interoperability tests. They end the process if they fail, and log why.
-func callAll(t *testing.T, c *grpc.ClientConn) {
+// runGRPCInteropTests runs grpc-go's interoperability tests. A failing one logs the reason and exits the
+// process.
+func runGRPCInteropTests(t *testing.T, c *grpc.ClientConn) {
 	t.Helper()
 	for name, test := range map[string]func(context.Context, grpc_testing.TestServiceClient, ...grpc.CallOption){
 		"empty_unary": interop.DoEmptyUnaryCall, "large_unary": interop.DoLargeUnaryCall,
@@ -71,11 +72,12 @@ func callAll(t *testing.T, c *grpc.ClientConn) {
 	interop.DoUnimplementedMethod(t.Context(), c)
 }
 
-func TestEveryKindOfGRPCCall(t *testing.T) {
+func TestEveryKindOfGRPCCallIsProxied(t *testing.T) {
 	t.Parallel()
-	pair := httptest.NewTLSServer(nil) // has a certificate for 127.0.0.1
+	pair := httptest.NewTLSServer(nil) // used only for its certificate for 127.0.0.1
 	defer pair.Close()
 	ca := string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: pair.Certificate().Raw}))
+
 	for kind, address := range map[string]string{
 		"h2c":   serveGRPC(t),
 		"https": serveGRPC(t, grpc.Creds(credentials.NewServerTLSFromCert(&pair.TLS.Certificates[0]))),
@@ -88,12 +90,13 @@ hosts: [grpc.example.com]
 upstreams: [{url: "%s://%s", ca: "%s"}]
 allow: [{anyone: true}]
 `, kind, address, strings.ReplaceAll(ca, "\n", `\n`))})
-			callAll(t, dialGRPC(t, mesh.server.Listener.Addr().String()))
+			runGRPCInteropTests(t, dialGRPC(t, mesh.server.Listener.Addr().String()))
 		})
 	}
 }
 
-// The client has no timer of its own here, so the application's reset always arrives first.
+// The client has no deadline timer of its own in this test, so the application's stream reset always
+// arrives first.
 func TestGRPCResetAfterTheDeadlineIsDeadlineExceeded(t *testing.T) {
 	t.Parallel()
 	app := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -107,6 +110,7 @@ func TestGRPCResetAfterTheDeadlineIsDeadlineExceeded(t *testing.T) {
 	app.Config.Protocols.SetUnencryptedHTTP2(true)
 	app.Start()
 	t.Cleanup(app.Close)
+
 	mesh := newTestMesh(t, options{http2: true, routes: fmt.Sprintf(`---
 kind: Route
 name: grpc
@@ -134,13 +138,14 @@ allow: [{anyone: true}]
 
 		got := res.Header.Get("Grpc-Status") + res.Trailer.Get("Grpc-Status")
 		if res.StatusCode != tc.status || got != tc.grpcStatus {
-			t.Errorf("%+v: got %d with the gRPC status %q", tc, res.StatusCode, got)
+			t.Errorf("case %+v: got HTTP status %d and gRPC status %q, want the case's status and grpcStatus",
+				tc, res.StatusCode, got)
 		}
 	}
 }
 
-// A program learns by the status of a stream whether to connect again.
-func TestGRPCStreamsEndWithTheirPermission(t *testing.T) {
+// A gRPC client uses the stream's final status code to decide whether to reconnect.
+func TestGRPCStreamEndsWithCodeThatMatchesCause(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		end  func(mesh *testMesh, sid, routes string, stop func(time.Duration) error)
@@ -163,6 +168,7 @@ upstreams: [{url: "h2c://%s"}]
 identity_providers: [okta]
 allow: [{groups: [okta/finance]}]
 `, serveGRPC(t))
+
 			mesh := newTestMesh(t, options{routes: routes})
 			address, stop := mesh.serve(t)
 			cookie, sid := mesh.signInAs("okta/finance")
@@ -171,6 +177,7 @@ allow: [{groups: [okta/finance]}]
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			for range 2 {
 				if err := both.Send(&grpc_testing.StreamingOutputCallRequest{
 					ResponseParameters: []*grpc_testing.ResponseParameters{{Size: 1}}}); err != nil {
@@ -181,15 +188,16 @@ allow: [{groups: [okta/finance]}]
 				}
 				mesh.apply(settingsYAML + strings.Replace(routes, "allow: [", "allow: [{groups: [okta/more]}, ", 1))
 			}
+
 			tc.end(mesh, sid, routes, stop)
 			if _, err := both.Recv(); grpcstatus.Code(err) != tc.want {
-				t.Errorf("%v, want %s", err, tc.want)
+				t.Errorf("the stream ended with error %v, want the code %s", err, tc.want)
 			}
 		})
 	}
 }
 
-func TestApplicationsThatAskForACertificate(t *testing.T) {
+func TestProxyPresentsClientCertificateToUpstream(t *testing.T) {
 	t.Parallel()
 	app := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		fmt.Fprint(w, r.TLS.PeerCertificates[0].DNSNames)
@@ -198,6 +206,7 @@ func TestApplicationsThatAskForACertificate(t *testing.T) {
 	app.Config.ErrorLog = log.New(io.Discard, "", 0)
 	app.StartTLS()
 	defer app.Close()
+
 	ca := string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: app.Certificate().Raw}))
 	mesh := newTestMesh(t, options{routes: fmt.Sprintf(`---
 kind: Route
@@ -206,9 +215,11 @@ hosts: [secure.example.com]
 upstreams: [{url: "%s", ca: "%s", client_certificate: {secret: ours}}]
 allow: [{anyone: true}]
 `, app.URL, strings.ReplaceAll(ca, "\n", `\n`))})
+
 	if res := mesh.get("secure.example.com", "/", nil); res.StatusCode != http.StatusBadGateway {
-		t.Errorf("without the secret: %d %s", res.StatusCode, res.body)
+		t.Errorf("response without the certificate's secret = %d %s, want 502", res.StatusCode, res.body)
 	}
+
 	pair := writePair(t, t.TempDir(), "ours", "proxy.example.com")
 	certificate, err := os.ReadFile(pair.CertFile)
 	if err != nil {
@@ -218,11 +229,14 @@ allow: [{anyone: true}]
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	mesh.storeSecrets("ours", map[string]string{"assert/eu-west/_": string(certificate) + string(key)})
 	if res := mesh.get("secure.example.com", "/", nil); res.body != "[proxy.example.com]" {
-		t.Errorf("%d %s", res.StatusCode, res.body)
+		t.Errorf("response with the secret = %d %s, want the application to see the certificate for proxy.example.com",
+			res.StatusCode, res.body)
 	}
-	if o := mesh.kind("outcome", 1)[0]; !strings.Contains(o.Reason, "there is no secret") {
-		t.Errorf("recorded: %q", o.Reason)
+
+	if o := mesh.awaitRecords("outcome", 1)[0]; !strings.Contains(o.Reason, "there is no secret") {
+		t.Errorf("the first outcome's reason = %q, want it to contain \"there is no secret\"", o.Reason)
 	}
 }

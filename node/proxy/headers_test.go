@@ -31,30 +31,31 @@ func (mesh *testMesh) storeSecret(name, value string) {
 	})
 }
 
-// Users cannot send the headers that a route sets, in no spelling and not as trailers: they could read the logs
-// of another organization.
-// An application with NTLM takes all requests of a connection for the user who has signed in on it.
-func TestNobodyUsesAConnectionThatIsSignedIn(t *testing.T) {
+// An application that uses NTLM attributes every request on a connection to the user who authenticated on
+// it, so the proxy must not reuse such a connection.
+func TestNTLMAuthenticatedConnectionIsNotReused(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{app: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		_, _ = io.WriteString(w, r.RemoteAddr)
 	})})
-	over := func(authorization string) string { // which connection
+	connectionFor := func(authorization string) string { // returns the upstream connection that the request used
 		r := mesh.request(http.MethodGet, "billing.example.com", "/", mesh.ana())
 		r.Header.Set("Authorization", authorization)
 		return mesh.do(r).body
 	}
-	usual := over("Basic YTpi")
+
+	usual := connectionFor("Basic YTpi")
 	for _, scheme := range []string{"NTLM", "negotiate"} {
-		if signedIn, next := over(scheme+" TlRMTVNTUAAB"), over("Basic YTpi"); signedIn != usual || next == signedIn {
-			t.Errorf("%s: connection %s, then %s", scheme, signedIn, next)
+		if signedIn, next := connectionFor(scheme+" TlRMTVNTUAAB"), connectionFor("Basic YTpi"); signedIn != usual || next == signedIn {
+			t.Errorf("%s: the request used connection %s and the next one %s, want the pooled connection and then a different one",
+				scheme, signedIn, next)
 		} else {
 			usual = next
 		}
 	}
 }
 
-func TestARouteSetsHeadersOfRequests(t *testing.T) {
+func TestRouteRequestHeadersReplaceClientHeaders(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: headersYAML + strings.ReplaceAll(routesYAML, "billing", "other"),
 		app: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -70,26 +71,30 @@ func TestARouteSetsHeadersOfRequests(t *testing.T) {
 		r.Trailer = http.Header{"X-Scope-Orgid": {"evil"}}
 		return mesh.do(r).body
 	}
+
 	mesh.storeSecret("logs-key", "Bearer one\n")
 	got := send("logs.example.com")
 	for _, want := range []string{"X-Scope-Orgid: finance\r\n", "Authorization: Bearer one\r\n", "X-Mine: kept\r\n"} {
 		if !strings.Contains(got, want) {
-			t.Errorf("%q is missing", want)
+			t.Errorf("the application did not receive the header line %q", want)
 		}
 	}
 	if strings.Contains(got, "evil") {
-		t.Errorf("the application saw %s", got)
+		t.Errorf("the application received the client's own values, want them removed in every spelling and in trailers, or a client could read another organization's logs: %s",
+			got)
 	}
+
 	mesh.storeSecret("logs-key", "Bearer two")
 	if got := send("logs.example.com"); !strings.Contains(got, "Authorization: Bearer two\r\n") {
-		t.Errorf("after the secret was changed: %s", got)
+		t.Errorf("headers after the secret changed = %s, want Authorization: Bearer two", got)
 	}
+
 	if got := send("open.example.com"); strings.Count(got, "evil") != 5 {
-		t.Errorf("at another route: %s", got)
+		t.Errorf("headers at another route = %s, want all 5 of the client's values unchanged", got)
 	}
 }
 
-func TestNoRequestIsForwardedWithoutItsSecret(t *testing.T) {
+func TestMissingOrInvalidSecretHeaderFailsRequest(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: headersYAML})
 	for _, value := range []string{"", "two\nlines"} {
@@ -98,44 +103,48 @@ func TestNoRequestIsForwardedWithoutItsSecret(t *testing.T) {
 		}
 		res := mesh.get("logs.example.com", "/", nil)
 		if res.StatusCode != http.StatusServiceUnavailable || res.code() != "no_secret" || strings.Contains(res.body, "logs-key") {
-			t.Errorf("%q: %d %s", value, res.StatusCode, res.body)
+			t.Errorf("with the secret %q: response = %d %s, want 503 \"no_secret\" without the secret's name",
+				value, res.StatusCode, res.body)
 		}
 	}
 }
 
-func TestARouteSetsHeadersOfAnswers(t *testing.T) {
+func TestRouteSetsAndRemovesResponseHeaders(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: headersYAML, app: http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		w.Header()["Server"] = []string{"a", "b"}
 		w.Header()["X-Frame-Options"] = []string{"SAMEORIGIN", "SAMEORIGIN"}
 	})})
 	mesh.storeSecret("logs-key", "a")
+
 	h := mesh.get("logs.example.com", "/", nil).Header
 	if _, found := h["X-None"]; found || h["Server"] != nil || !slices.Equal(h["X-Frame-Options"], []string{"DENY"}) {
-		t.Errorf("%v", h)
+		t.Errorf("response headers = %v, want X-Frame-Options: DENY, and no Server or X-None", h)
 	}
 }
 
-func TestBrowsersRememberHTTPSByASetting(t *testing.T) {
+func TestHSTSSettingAddsHeaderUnlessApplicationSetsIt(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{app: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.URL.Path == "/own" {
 			w.Header().Set("Strict-Transport-Security", "max-age=7; preload")
 		}
 	})})
-	says := func(host, path string) string {
+	hstsOf := func(host, path string) string {
 		return mesh.get(host, path, nil).Header.Get("Strict-Transport-Security")
 	}
-	if got := says("open.example.com", "/"); got != "" {
-		t.Errorf("without the setting: %s", got)
+
+	if got := hstsOf("open.example.com", "/"); got != "" {
+		t.Errorf("Strict-Transport-Security without the hsts setting = %s, want none", got)
 	}
+
 	mesh.apply(strings.Replace(settingsYAML, "name: mesh", "name: mesh\nhsts: 8760h", 1) + routesYAML)
 	for _, tc := range []struct{ host, path, want string }{
 		{"open.example.com", "/", "max-age=31536000"}, {"open.example.com", "/own", "max-age=7; preload"},
 		{"billing.example.com", "/", "max-age=31536000"}, {"auth.example.com", "/", "max-age=31536000"},
 	} {
-		if got := says(tc.host, tc.path); got != tc.want {
-			t.Errorf("%s%s: %q, want %q", tc.host, tc.path, got, tc.want)
+		if got := hstsOf(tc.host, tc.path); got != tc.want {
+			t.Errorf("Strict-Transport-Security of %s%s = %q, want %q", tc.host, tc.path, got, tc.want)
 		}
 	}
 }

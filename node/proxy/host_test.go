@@ -8,9 +8,9 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-// Whoever gets hold of the cookie of one host, such as a node that serves that host alone, has not got the
-// others.
-func TestASessionOfAnotherHostIsNone(t *testing.T) {
+// An attacker who obtains one host's cookie, such as a node that serves only that host, must not gain
+// access to other hosts.
+func TestSessionIsValidOnlyForItsHost(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
 	who := identity.Identity{Subject: "okta/00u1", Groups: []string{"okta/finance"}, AuthTime: mesh.now}
@@ -20,15 +20,16 @@ func TestASessionOfAnotherHostIsNone(t *testing.T) {
 		t.Fatal(err)
 	}
 	cookie := &http.Cookie{Name: session.CookieName, Value: token}
+
 	for host, want := range map[string]int{
 		"billing.example.com": http.StatusOK, "BILLING.example.com.:8443": http.StatusOK,
 		"x.apps.example.com": http.StatusUnauthorized, "api.example.com": http.StatusUnauthorized,
 	} {
 		if res := mesh.get(host, "/", cookie); res.StatusCode != want {
-			t.Errorf("%s: %d, want %d", host, res.StatusCode, want)
+			t.Errorf("GET / at %s: status = %d, want %d", host, res.StatusCode, want)
 		}
 		if res := mesh.get(host, "/.iapmesh/user", cookie); res.StatusCode != want {
-			t.Errorf("%s says who is there: %d, want %d", host, res.StatusCode, want)
+			t.Errorf("GET /.iapmesh/user at %s: status = %d, want %d", host, res.StatusCode, want)
 		}
 	}
 }

@@ -14,12 +14,12 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-// raw sends bytes as they are and returns the answer's status and text.
-func (mesh *testMesh) raw(text string) (int, string) {
-	return send(mesh.t, mesh.server.Listener.Addr().String(), text)
+// sendRaw sends text to the proxy unmodified, and returns the response's status and body.
+func (mesh *testMesh) sendRaw(text string) (int, string) {
+	return sendRawTo(mesh.t, mesh.server.Listener.Addr().String(), text)
 }
 
-func send(t testing.TB, address, text string) (int, string) {
+func sendRawTo(t testing.TB, address, text string) (int, string) {
 	t.Helper()
 	c, err := (&net.Dialer{}).DialContext(t.Context(), "tcp", address)
 	if err != nil {
@@ -29,9 +29,10 @@ func send(t testing.TB, address, text string) (int, string) {
 	if _, err := io.WriteString(c, text); err != nil {
 		t.Fatal(err)
 	}
+
 	res, err := http.ReadResponse(bufio.NewReader(c), nil)
 	if err != nil {
-		t.Fatalf("%q: %v", text, err)
+		t.Fatalf("reading the response to %q: %v", text, err)
 	}
 	defer res.Body.Close()
 	body, err := io.ReadAll(res.Body)
@@ -41,12 +42,13 @@ func send(t testing.TB, address, text string) (int, string) {
 	return res.StatusCode, string(body)
 }
 
-// No client may claim to be somebody, in any spelling that an application server folds into a header that it
-// believes.
-func TestIdentityHeadersOfTheClientNeverArrive(t *testing.T) {
+// A client must not be able to claim an identity through a header, in any spelling that an application
+// server normalizes to a header that it trusts.
+func TestClientIdentityHeadersAreStripped(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
 	cookie := mesh.ana()
+
 	names := []string{
 		"X-Iapmesh-Jwt-Assertion", "X_Iapmesh_Jwt_Assertion", "X.Iapmesh.Jwt.Assertion", "x-iapmesh_jwt.assertion",
 		"X-Iapmesh-Region", "X-Iapmesh-Anything",
@@ -91,7 +93,8 @@ func TestIdentityHeadersOfTheClientNeverArrive(t *testing.T) {
 		"X-React-Router-Prerender-Data", "X-Request-Id", "Transfer_Encoding", "Content_Length", "Authorization_",
 		"Host_",
 	}
-	// With a user, and without: ours absent is no reason to keep theirs.
+	// Test both signed in and anonymous: the client's headers must be removed even when the proxy sets none of
+	// its own.
 	for _, host := range []string{"billing.example.com", "open.example.com"} {
 		for _, name := range names {
 			t.Run(host+" "+name, func(t *testing.T) {
@@ -102,7 +105,7 @@ func TestIdentityHeadersOfTheClientNeverArrive(t *testing.T) {
 				}
 				for header, values := range mesh.do(r).echo(t).Headers {
 					if slices.Contains(values, "evil") && !strings.HasSuffix(name, "_") {
-						t.Errorf("%s arrived as %s", name, header)
+						t.Errorf("the client's header %s reached the application as %s, want it removed", name, header)
 					}
 				}
 			})
@@ -110,8 +113,8 @@ func TestIdentityHeadersOfTheClientNeverArrive(t *testing.T) {
 	}
 }
 
-// What clients send by themselves is not taken for an identity, however much its name looks like one.
-func TestOrdinaryHeadersArrive(t *testing.T) {
+// Headers that clients legitimately send must be forwarded, even if their names resemble identity headers.
+func TestOrdinaryHeadersAreForwarded(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
 	r := mesh.request(http.MethodGet, "open.example.com", "/", nil)
@@ -125,36 +128,39 @@ func TestOrdinaryHeadersArrive(t *testing.T) {
 		"X-Tenant-Id", "X-Scope-Orgid", "X-Proxy-Cache", "X-Hostname", "X-Accel-Buffering", "Traceparent",
 		"Idempotency-Key", "Origin", "Referer", "Dpop",
 	}
+
 	for _, name := range names {
 		r.Header[name] = []string{"kept"}
 	}
+
 	saw := mesh.do(r).echo(t).Headers
 	for _, name := range names {
 		if !slices.Equal(saw[name], []string{"kept"}) {
-			t.Errorf("%s: %q", name, saw[name])
+			t.Errorf("header %s at the application = %q, want \"kept\"", name, saw[name])
 		}
 	}
 }
 
-func TestConnectionNamesNoneOfOurHeadersAway(t *testing.T) {
+func TestConnectionHeaderCannotRemoveProxyHeaders(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
 	r := mesh.request(http.MethodGet, "billing.example.com", "/", mesh.ana())
 	r.Header["Connection"] = []string{"X-Iapmesh-Jwt-Assertion, X-Forwarded-For, X-Forwarded-User, " +
 		"Remote-Name, Cookie, X-Request-Id", "X-Acme-Subject, X-Iapmesh-Region"}
+
 	saw := mesh.do(r).echo(t)
 	for _, name := range []string{"X-Iapmesh-Jwt-Assertion", "X-Forwarded-For", "X-Forwarded-User",
 		"Remote-Name", "X-Request-Id", "X-Acme-Subject", "X-Iapmesh-Region"} {
 		if saw.Headers.Get(name) == "" {
-			t.Errorf("%s was named away", name)
+			t.Errorf("the application did not receive %s, want it kept although the client listed it in Connection", name)
 		}
 	}
 	if saw.Headers.Get("Connection") != "" {
-		t.Errorf("Connection arrived: %q", saw.Headers["Connection"])
+		t.Errorf("the application received Connection: %q, want the header removed", saw.Headers["Connection"])
 	}
 }
 
-func TestOnlyTrustedProxiesAreBelieved(t *testing.T) {
+func TestForwardedForIsTrustedOnlyFromTrustedProxies(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		trusted    string
@@ -181,46 +187,51 @@ func TestOnlyTrustedProxiesAreBelieved(t *testing.T) {
 			r.Header.Set("X-Forwarded-Host", "shop.example.com")
 			r.Header.Set("X-Forwarded-Proto", "https")
 			r.Header.Set("X-Request-Id", "theirs-1")
+
 			res := mesh.do(r)
 			h := res.echo(t).Headers
 			forwarded := "for=" + strings.ReplaceAll(tc.wantFor, ", ", ", for=") + ";host=billing.example.com;proto=http"
 			if h.Get("X-Forwarded-For") != tc.wantFor || h.Get("Forwarded") != strings.Replace(forwarded,
 				"::ffff:203.0.113.9", `"[::ffff:203.0.113.9]"`, 1) {
-				t.Errorf("for %q, %q", h["X-Forwarded-For"], h["Forwarded"])
+				t.Errorf("X-Forwarded-For = %q and Forwarded = %q, want both to list %q",
+					h["X-Forwarded-For"], h["Forwarded"], tc.wantFor)
 			}
-			// Users sign in at the address that the node sees, and a load balancer may pass on what they claim.
+			// The host and scheme always come from the request that the node sees, because users sign in at that
+			// address, and a load balancer may pass on values that a client forged.
 			if h.Get("X-Forwarded-Host") != "billing.example.com" || h.Get("X-Forwarded-Proto") != "http" {
-				t.Errorf("host %q, proto %q", h["X-Forwarded-Host"], h["X-Forwarded-Proto"])
+				t.Errorf("X-Forwarded-Host = %q and X-Forwarded-Proto = %q, want billing.example.com and http",
+					h["X-Forwarded-Host"], h["X-Forwarded-Proto"])
 			}
-			if id := res.Header.Get("X-Request-Id"); id == "" || id == "theirs-1" { // a user can have sent that
-				t.Errorf("request id %q", id)
+			if id := res.Header.Get("X-Request-Id"); id == "" || id == "theirs-1" { // the incoming ID may come from the client
+				t.Errorf("X-Request-Id = %q, want a new ID generated by the proxy", id)
 			}
-			if got := mesh.kind("decision", 1)[0].SourceIP; got != tc.wantSource {
+			if got := mesh.awaitRecords("decision", 1)[0].SourceIP; got != tc.wantSource {
 				t.Errorf("recorded source %s, want %s", got, tc.wantSource)
 			}
 		})
 	}
 }
 
-func TestOtherCookiesAndHeadersArrive(t *testing.T) {
+func TestApplicationCookiesAndHeadersAreForwarded(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
 	r := mesh.request(http.MethodGet, "billing.example.com", "/", nil)
 	r.Header.Set("Cookie", `a="1"; `+session.CookieName+"="+mesh.ana().Value+`; b=2;c=3; __host-IAPMESH_state=x`)
 	r.Header.Set("Authorization", "Bearer of-the-application")
 	r.Header["X_custom"] = []string{"kept"}
+
 	saw := mesh.do(r).echo(t)
 	if got := saw.Headers.Get("Cookie"); got != `a="1"; b=2;c=3` {
-		t.Errorf("cookies %q", got)
+		t.Errorf("Cookie at the application = %q, want only the cookies a, b and c, unchanged", got)
 	}
 	if saw.Headers.Get("Authorization") != "Bearer of-the-application" ||
 		!slices.Equal(saw.Headers["X_custom"], []string{"kept"}) {
-		t.Errorf("headers %v", saw.Headers)
+		t.Errorf("headers at the application = %v, want Authorization and X_custom unchanged", saw.Headers)
 	}
 }
 
-// An application must not speak for the mesh to its users either.
-func TestApplicationsSetNoneOfTheMeshsHeadersAndCookies(t *testing.T) {
+// An application must not be able to impersonate the mesh to users either.
+func TestApplicationCannotSetMeshHeadersOrCookies(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{app: http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		h := w.Header()
@@ -231,19 +242,20 @@ func TestApplicationsSetNoneOfTheMeshsHeadersAndCookies(t *testing.T) {
 		h["Set-Cookie"] = []string{"theirs=1", "__Host-iapmesh_session=evil; Path=/; Secure",
 			" __HOST-iapmesh_state=evil"}
 	})})
+
 	res := mesh.get("billing.example.com", "/", mesh.ana())
 	h := res.Header
 	if h.Get("X-Iapmesh-Response") != "" || !slices.Equal(h["X-Iapmesh-Region"], []string{"eu-west"}) ||
 		!slices.Equal(h["Set-Cookie"], []string{"theirs=1"}) ||
 		h.Get("X-Iapmesh-Receipt") != "" || slices.Contains(h["X-Request-Id"], "mine") {
-		t.Errorf("%v", h)
+		t.Errorf("response headers = %v, want none of the application's values for the mesh's headers and cookies", h)
 	}
-	if got := mesh.kind("outcome", 1)[0].UpstreamReceipt; got != "invoice 7 paid" {
-		t.Errorf("receipt %q", got)
+	if got := mesh.awaitRecords("outcome", 1)[0].UpstreamReceipt; got != "invoice 7 paid" {
+		t.Errorf("recorded upstream receipt = %q, want \"invoice 7 paid\"", got)
 	}
 }
 
-func TestPathsThatTwoParsersReadDifferentlyAreRefused(t *testing.T) {
+func TestAmbiguousPathsAreRejected(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: strings.ReplaceAll(routesYAML, "hosts: [open.example.com]", "hosts: [open.example.com]\nallow_paths: [encoded_slash, double_slash, semicolon, backslash]") + `---
 kind: Route
@@ -262,11 +274,12 @@ upstreams: [{url: http://APP}]
 allow: [{anyone: true, paths: [/p/public/]}]
 allow_paths: [encoded_slash, semicolon, backslash]
 `})
+
 	cookie := mesh.ana()
 	const ok, bad, other = http.StatusOK, http.StatusBadRequest, http.StatusUnauthorized
 	for _, tc := range []struct {
 		target         string
-		strict, opened int // by a route that permits nothing, and by one that permits all forms
+		strict, opened int // the expected status at a route without allow_paths, and at a route that allows every form
 	}{
 		{"/", ok, ok}, {"/a", ok, ok}, {"/a/", ok, ok}, {"/a/b?x=/../y", ok, ok}, {"/a?b?c", ok, ok},
 		{"/a?", ok, ok}, {"/?//%2f;%00\\", ok, ok},
@@ -287,13 +300,14 @@ allow_paths: [encoded_slash, semicolon, backslash]
 		{"/a%252fb", bad, bad}, {"/a%252e%252e/b", bad, bad}, {"/%2561dmin", bad, bad}, {"/a%25%32%66", bad, bad},
 		{"/a%c0%aeb", bad, bad}, {"/a%e0%80%aeb", bad, bad}, {"/caf%E9", bad, bad}, {"/a#b", bad, bad},
 		{"/a?b#c", bad, bad},
-		{"/api/v4/projects/a%2Fb/files/README%2Emd", bad, ok}, // as clients of GitLab write it
+		{"/api/v4/projects/a%2Fb/files/README%2Emd", bad, ok}, // as GitLab clients send it
 		{"/a%2fb", bad, ok}, {"/a%2Fb", bad, ok}, {"/a//b", bad, ok}, {"//a", bad, ok}, {"/a;v=1/b", bad, ok},
 		{"/a%3bv=1", bad, ok}, {"//a;b%2fc", bad, ok}, {"/a%2f/b", bad, ok},
-		// A permitted form opens no other route: both readings must lead to the same one.
+		// An allowed form must not reach another route: both interpretations of the path must match the same
+		// route.
 		{"/private/x", ok, other}, {"/private;v=1/x", bad, bad}, {"/private%2fx", bad, bad},
 		{"//private/x", bad, other}, {"/private%5Cx", bad, bad},
-		// Nor does it widen what a policy allows: both readings must be allowed.
+		// Nor may it widen a policy: the policy must allow both interpretations of the path.
 		{"/p/public/x", ok, ok}, {"/p/public%2fx", bad, other}, {"/p/public;v=1/x", bad, other}, {"/p/public%5cx", bad, other},
 		{"/p/public/x;v=1", bad, ok}, {"/p/public/..%2fx", bad, bad},
 	} {
@@ -303,27 +317,28 @@ allow_paths: [encoded_slash, semicolon, backslash]
 				if host == "billing.example.com" {
 					text += "Cookie: " + cookie.String() + "\r\n"
 				}
-				status, body := mesh.raw(text + "\r\n")
+
+				status, body := mesh.sendRaw(text + "\r\n")
 				if status != want {
 					t.Fatalf("status %d, want %d: %s", status, want, body)
 				}
 				if status == ok && !strings.Contains(body, `"request_uri": `+quoted(tc.target)) {
-					t.Errorf("forwarded otherwise: %s", body)
+					t.Errorf("the application received a different request URI, want it forwarded unchanged: %s", body)
 				}
 				if tc.strict == bad && tc.opened != bad && want == bad && !strings.Contains(body, "to allow_paths of the route") {
-					t.Errorf("the setting that allows it is not named: %s", body)
+					t.Errorf("the error page does not suggest allow_paths, want it to name that setting: %s", body)
 				}
 			})
 		}
 	}
 }
 
-// quoted is a string as echo's JSON has it.
+// quoted returns s as it appears in the echo application's JSON.
 func quoted(s string) string {
 	return `"` + strings.NewReplacer(`\`, `\\`, "&", `\u0026`, "<", `\u003c`).Replace(s) + `"`
 }
 
-func TestRequestLinesAndHosts(t *testing.T) {
+func TestRequestLineAndHostHeaderAreValidated(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
 	for name, tc := range map[string]struct {
@@ -367,14 +382,15 @@ func TestRequestLinesAndHosts(t *testing.T) {
 		"method with a mark":      {"DELETE. / HTTP/1.1\r\nHost: open.example.com\r\n", 405},
 	} {
 		t.Run(name, func(t *testing.T) {
-			if status, body := mesh.raw(tc.text + "Connection: close\r\n\r\n"); status != tc.want {
+			if status, body := mesh.sendRaw(tc.text + "Connection: close\r\n\r\n"); status != tc.want {
 				t.Errorf("status %d, want %d: %s", status, tc.want, body)
 			}
 		})
 	}
 }
 
-// FuzzPath: whatever is accepted has the same segments under net/url, and arrives byte for byte.
+// FuzzPath checks that every accepted path reaches the application byte for byte, and that net/url finds no
+// dot segments, backslashes, NULs or double encoding in it.
 func FuzzPath(f *testing.F) {
 	for _, seed := range []string{"/", "/a/b", "/a%2fb", "//a", "/a;b/c", "/%2e%2e/", "/a%252f", "/a|b",
 		"/{x}?y", "/caf%C3%A9", "/..;/a", "/a?#", "/%c0%ae", "//\""} {
@@ -384,36 +400,40 @@ func FuzzPath(f *testing.F) {
 		"hosts: [open.example.com]\nallow_paths: [encoded_slash, double_slash, semicolon]"),
 		app: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { fmt.Fprint(w, r.RequestURI) })})
 	address := mesh.server.Listener.Addr().String()
+
 	f.Fuzz(func(t *testing.T, target string) {
 		if strings.ContainsAny(target, " \r\n\t") || strings.HasPrefix(target, "/.iapmesh") ||
 			strings.HasPrefix(target, "/.well-known/iapmesh") || len(target) > 8000 {
-			t.Skip("ends the request line, or is ours")
+			t.Skip("the input would end the request line, is too long, or is one of the mesh's own paths")
 		}
-		status, body := send(t, address, "GET "+target+
+
+		status, body := sendRawTo(t, address, "GET "+target+
 			" HTTP/1.1\r\nHost: open.example.com\r\nConnection: close\r\n\r\n")
 		if status != http.StatusOK {
 			return
 		}
 		if body != target {
-			t.Fatalf("%q arrived as %q", target, body)
+			t.Fatalf("the target %q reached the application as %q, want it unchanged", target, body)
 		}
+
 		u, err := url.ParseRequestURI(target)
 		if err != nil {
-			t.Fatalf("%q was accepted: %v", target, err)
+			t.Fatalf("the target %q was accepted, but net/url cannot parse it: %v", target, err)
 		}
 		for segment := range strings.SplitSeq(u.Path, "/") {
 			name, _, _ := strings.Cut(segment, ";")
 			if name == "." || name == ".." || strings.ContainsAny(name, "\\\x00") {
-				t.Fatalf("%q was accepted, with the segment %q", target, segment)
+				t.Fatalf("the target %q was accepted with the unsafe segment %q, want it rejected", target, segment)
 			}
 		}
 		if again, err := url.PathUnescape(u.Path); err == nil && again != u.Path {
-			t.Fatalf("%q was accepted, and reads %q when it is decoded twice", target, again)
+			t.Fatalf("the target %q was accepted but changes to %q when decoded twice, want it rejected", target, again)
 		}
 	})
 }
 
-// FuzzHeader: a name that some application server could fold into one of ours never arrives.
+// FuzzHeader checks that no header reaches the application if an application server could normalize its
+// name to a reserved identity header.
 func FuzzHeader(f *testing.F) {
 	for _, seed := range []string{"X-Forwarded-User", "X_Forwarded_User", "x.iapmesh.jwt.assertion",
 		"REMOTE_USER", "X!Acme~Subject", "Cf|Access|Jwt|Assertion", "X-Custom", "Transfer_Encoding"} {
@@ -427,12 +447,14 @@ func FuzzHeader(f *testing.F) {
 		}
 	})})
 	address := mesh.server.Listener.Addr().String()
+
 	f.Fuzz(func(t *testing.T, name string) {
 		if strings.ContainsAny(name, ": \r\n\t") || name == "" || slices.Contains([]string{"Host", "Content-Length",
 			"Transfer-Encoding", "Connection"}, http.CanonicalHeaderKey(name)) {
-			t.Skip("another request than it seems")
+			t.Skip("the header name would change the structure of the request")
 		}
-		_, body := send(t, address, "GET / HTTP/1.1\r\nHost: open.example.com\r\nConnection: close\r\n"+name+
+
+		_, body := sendRawTo(t, address, "GET / HTTP/1.1\r\nHost: open.example.com\r\nConnection: close\r\n"+name+
 			": evil\r\n\r\n")
 		for arrived := range strings.Lines(body) {
 			folded := strings.Map(func(r rune) rune {
@@ -448,7 +470,7 @@ func FuzzHeader(f *testing.F) {
 				"x-auth-request-", "x-goog-", "x-pomerium-"} {
 				if strings.HasPrefix(folded, ours) && (ours != "x-goog-" || strings.HasPrefix(folded, "x-goog-iap-")) &&
 					(ours != "x-acme-subject" || folded == ours) {
-					t.Fatalf("%q arrived as %q", name, arrived)
+					t.Fatalf("the header %q reached the application as the reserved name %q, want it removed", name, arrived)
 				}
 			}
 		}

@@ -12,7 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-// impersonating are the ways in which a route can name an Impersonate-* header.
+// impersonating lists the route settings that can set an Impersonate-* header.
 var impersonating = map[string]string{
 	"claim":     "assertion: {claim_headers: {Impersonate-User: email}}",
 	"assertion": "assertion: {headers: [Impersonate-Extra-Jwt]}",
@@ -29,7 +29,7 @@ var clientImpersonation = []string{"Impersonate-User", "Impersonate-Group", "Imp
 	"Impersonate-Extra-Scopes", "Impersonate_group", "Impersonate.group", "Impersonate-Extra-Acme.com%2fproject",
 	"Impersonate-Extra-" + strings.Repeat("a", 200)}
 
-func TestRouteRemovesImpersonationOfClients(t *testing.T) {
+func TestImpersonatingRouteStripsClientImpersonationHeaders(t *testing.T) {
 	t.Parallel()
 	for name, line := range impersonating {
 		t.Run(name, func(t *testing.T) {
@@ -41,6 +41,7 @@ func TestRouteRemovesImpersonationOfClients(t *testing.T) {
 					_ = r.Trailer.Write(w)
 				})})
 			mesh.storeSecret("kube-user", "viewer")
+
 			send := func(host string, webSocket bool) string {
 				r := mesh.request(http.MethodGet, host, "/", mesh.ana())
 				for _, name := range clientImpersonation {
@@ -57,12 +58,14 @@ func TestRouteRemovesImpersonationOfClients(t *testing.T) {
 				}
 				return mesh.do(r).body
 			}
+
 			for _, webSocket := range []bool{false, true} {
 				got := send("kube.example.com", webSocket)
 				if strings.Contains(got, "system:masters") || strings.Count(got, "Impersonate") != 1 {
 					t.Errorf("WebSocket %t: want only the header of the route, got\n%s", webSocket, got)
 				}
 			}
+
 			if got := send("open.example.com", false); !strings.Contains(got, "Impersonate-Group: system:masters") {
 				t.Errorf("a route that sets none must forward them, got\n%s", got)
 			}
@@ -70,47 +73,53 @@ func TestRouteRemovesImpersonationOfClients(t *testing.T) {
 	}
 }
 
-func TestImpersonationBehindAnIngress(t *testing.T) {
+func TestForwardAuthBlocksClientImpersonationHeaders(t *testing.T) {
 	t.Parallel()
-	mesh := newTestMesh(t, options{routes: kubernetesRoute(impersonating["claim"]), asking: "127.0.0.0/8",
+	mesh := newTestMesh(t, options{routes: kubernetesRoute(impersonating["claim"]), ingresses: "127.0.0.0/8",
 		http2: true})
 	ana := mesh.ana()
+
 	for _, form := range []map[string]string{byURL("GET", "kube.example.com", "/"),
 		byParts("GET", "kube.example.com", "/")} {
-		if res := mesh.ask(form, ana, nil); res.StatusCode != http.StatusOK || res.Header.Get("Impersonate-User") == "" {
-			t.Errorf("without such a header: %d %v", res.StatusCode, res.Header)
+		if res := mesh.forwardAuth(form, ana, nil); res.StatusCode != http.StatusOK || res.Header.Get("Impersonate-User") == "" {
+			t.Errorf("forward auth without a client Impersonate-* header = %d %v, want 200 with Impersonate-User",
+				res.StatusCode, res.Header)
 		}
 		for _, name := range clientImpersonation {
 			for who, want := range map[*http.Cookie]int{ana: http.StatusForbidden, nil: http.StatusUnauthorized} {
-				if res := mesh.ask(form, who, map[string]string{name: "x"}); res.StatusCode != want {
-					t.Errorf("forward auth with %s: %d, want %d", name, res.StatusCode, want)
+				if res := mesh.forwardAuth(form, who, map[string]string{name: "x"}); res.StatusCode != want {
+					t.Errorf("forward auth with the client header %s: status = %d, want %d", name, res.StatusCode, want)
 				}
 			}
 		}
 	}
+
 	for _, name := range clientImpersonation[1:] {
 		name = strings.ToLower(name)
-		answer := mesh.envoyAsks("GET", "kube.example.com", "/", true, name+": x",
+		answer := mesh.envoyAuthCheck("GET", "kube.example.com", "/", true, name+": x",
 			"cookie: __Host-iapmesh_session="+ana.Value)
 		if !slices.Contains(answer.GetOkResponse().GetHeadersToRemove(), name) {
-			t.Errorf("Envoy is not told to remove %s: %v", name, answer)
+			t.Errorf("want %s among the headers that Envoy must remove, got %v", name, answer)
 		}
 	}
 }
 
-func TestImpersonationOverAnotherRegion(t *testing.T) {
+func TestImpersonationHeadersAreStrippedBeforeRelayToOtherRegion(t *testing.T) {
 	t.Parallel()
 	routes := strings.Replace(farRoutesYAML, "X-Forwarded-User: user", "Impersonate-User: email", 1)
 	mesh := newFarMesh(t, options{routes: routes,
 		app: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { _ = r.Header.Write(w) })}, "us")
-	// The other node removes nothing, like one of an older release.
+
+	// Give the far node a route that strips nothing, to simulate an older release.
 	near := mesh.views.Load()
 	mesh.ahead.Store(mesh.apply(settingsYAML + farRoutesYAML))
 	mesh.publish(near)
+
 	r := mesh.request(http.MethodGet, "billing.example.com", "/", mesh.ana())
 	r.Header.Set("Impersonate-Group", "system:masters")
 	if res := mesh.do(r); res.StatusCode != http.StatusOK || strings.Contains(res.body, "system:masters") {
-		t.Errorf("%d\n%s", res.StatusCode, res.body)
+		t.Errorf("response = %d, want 200 without the client's Impersonate-Group; the application received:\n%s",
+			res.StatusCode, res.body)
 	}
 }
 
@@ -121,7 +130,7 @@ func TestEmptyImpersonatedUserIsRefused(t *testing.T) {
 		line      string
 		anonymous bool
 		status    int
-		says      string // the record, or the application if it is served
+		says      string // expected text in the audit record, or in the application's headers if the request is served
 	}{
 		"no address":   {line: byEmail, status: 403, says: "and the caller has none"},
 		"anonymous":    {line: byEmail, anonymous: true, status: 401},
@@ -133,7 +142,7 @@ func TestEmptyImpersonatedUserIsRefused(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			mesh := newTestMesh(t, options{routes: kubernetesRoute(tc.line), asking: "127.0.0.0/8",
+			mesh := newTestMesh(t, options{routes: kubernetesRoute(tc.line), ingresses: "127.0.0.0/8",
 				app: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { _ = r.Header.Write(w) })})
 			mesh.storeSecret("kube-user", "\n")
 			var cookie *http.Cookie
@@ -145,6 +154,7 @@ func TestEmptyImpersonatedUserIsRefused(t *testing.T) {
 				}
 				cookie = &http.Cookie{Name: session.CookieName, Value: token}
 			}
+
 			res := mesh.do(mesh.request(http.MethodGet, "kube.example.com", "/", cookie))
 			said := res.body
 			if res.StatusCode == http.StatusForbidden {
@@ -153,11 +163,12 @@ func TestEmptyImpersonatedUserIsRefused(t *testing.T) {
 				mesh.refused.mu.Unlock()
 			}
 			if res.StatusCode != tc.status || !strings.Contains(said, tc.says) {
-				t.Errorf("%d, want %d and %q in\n%s", res.StatusCode, tc.status, tc.says, said)
+				t.Errorf("status = %d, want %d and the text %q in:\n%s", res.StatusCode, tc.status, tc.says, said)
 			}
-			asked := mesh.ask(byURL("GET", "kube.example.com", "/"), cookie, nil)
-			if asked.StatusCode != tc.status && tc.line != impersonating["secret"] { // an ingress gets no secrets
-				t.Errorf("forward auth: %d, want %d", asked.StatusCode, tc.status)
+
+			asked := mesh.forwardAuth(byURL("GET", "kube.example.com", "/"), cookie, nil)
+			if asked.StatusCode != tc.status && tc.line != impersonating["secret"] { // forward auth does not return secret headers
+				t.Errorf("forward auth: status = %d, want %d", asked.StatusCode, tc.status)
 			}
 		})
 	}

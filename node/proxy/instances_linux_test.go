@@ -22,7 +22,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/tier"
 )
 
-// instanceAddress has this binary be an instance of an application that listens there.
+// instanceAddress is the environment variable that makes the test binary run as an application instance,
+// listening on the given address.
 const instanceAddress = "IAPMESH_TEST_INSTANCE"
 
 func TestMain(m *testing.M) {
@@ -36,13 +37,14 @@ func TestMain(m *testing.M) {
 	os.Exit(m.Run())
 }
 
-// serveInstance answers with its IP address until standard input ends. Each answer takes 2 ms, or 500 ms after
-// SIGUSR1: slow also compared with the delays of a busy machine.
+// serveInstance responds with its IP address until standard input is closed. Each response takes 2 ms.
+// After SIGUSR1 it takes 500 ms, which is slow even compared with the delays on a busy machine.
 func serveInstance(address string) error {
 	l, err := net.Listen("tcp", address)
 	if err != nil {
 		return err
 	}
+
 	var slow atomic.Bool
 	signals := make(chan os.Signal, 1)
 	signal.Notify(signals, syscall.SIGUSR1)
@@ -51,11 +53,13 @@ func serveInstance(address string) error {
 			slow.Store(true)
 		}
 	}()
+
 	host, _, err := net.SplitHostPort(l.Addr().String())
 	if err != nil {
 		return err
 	}
 	fmt.Println(l.Addr())
+
 	server := &http.Server{Protocols: new(http.Protocols)}
 	server.Protocols.SetHTTP1(true)
 	server.Protocols.SetUnencryptedHTTP2(true)
@@ -67,12 +71,13 @@ func serveInstance(address string) error {
 		<-time.After(work)
 		fmt.Fprint(w, host)
 	})
+
 	go server.Serve(l)
 	_, err = io.Copy(io.Discard, os.Stdin)
 	return err
 }
 
-// instance is a process of an application.
+// instance is one process of the test application.
 type instance struct {
 	*exec.Cmd
 	ip, address string
@@ -83,6 +88,7 @@ func startInstance(t *testing.T, address string) *instance {
 	cmd := exec.CommandContext(t.Context(), os.Args[0])
 	cmd.Env = append(os.Environ(), instanceAddress+"="+address)
 	cmd.Stderr = os.Stderr
+
 	if _, err := cmd.StdinPipe(); err != nil {
 		t.Fatal(err)
 	}
@@ -93,8 +99,10 @@ func startInstance(t *testing.T, address string) *instance {
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
+
 	i := &instance{Cmd: cmd}
 	t.Cleanup(i.kill)
+
 	line, err := bufio.NewReader(out).ReadString('\n')
 	if err != nil {
 		t.Fatal(err)
@@ -105,12 +113,13 @@ func startInstance(t *testing.T, address string) *instance {
 }
 
 func (i *instance) kill() {
-	_ = i.Process.Kill() // it may be dead
+	_ = i.Process.Kill() // the process may already have exited
 	_ = i.Wait()
 }
 
-// A read never fails while one instance lives anywhere, whatever happens to the others.
-func TestReadsSucceedWhileOneInstanceLives(t *testing.T) {
+// A GET request must never fail as long as one instance is alive in any region, whatever happens to the
+// others.
+func TestReadsSucceedWhileOneInstanceIsAlive(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 	loopback.Require(t, "127.7.0.1")
@@ -123,7 +132,8 @@ func TestReadsSucceedWhileOneInstanceLives(t *testing.T) {
 	}
 }
 
-// readWhileInstancesFail starts the instances at addresses that begin with network.
+// readWhileInstancesFail sends GET requests while it kills, pauses, slows and moves instances. The
+// instances listen on addresses with the prefix network.
 func readWhileInstancesFail(t *testing.T, kind, network string) {
 	t.Helper()
 	names, err := dns.Listen(t.Context())
@@ -138,6 +148,7 @@ func readWhileInstancesFail(t *testing.T, kind, network string) {
 	b := startInstance(t, network+"2:"+port)
 	far := startInstance(t, network+"3:"+port)
 	names.Set(a.ip, b.ip)
+
 	const route = `---
 kind: Route
 name: shop
@@ -153,19 +164,20 @@ allow: [{anyone: true}]
 	defer stop(0)
 
 	var mu sync.Mutex
-	answers := map[string]int{} // by instance, since the last step; guarded by mu
+	answers := map[string]int{} // number of responses per instance since the last step; guarded by mu
 	var failed atomic.Bool
-	var over atomic.Bool
+	var done atomic.Bool
 	var clients [4]atomic.Int64
 	var wait sync.WaitGroup
 	defer wait.Wait()
-	defer over.Store(true)
+	defer done.Store(true)
+
 	for i := range clients {
 		wait.Go(func() {
 			transport := mesh.server.Client().Transport.(*http.Transport).Clone()
 			transport.TLSClientConfig = &tls.Config{InsecureSkipVerify: true}
 			defer transport.CloseIdleConnections()
-			for !over.Load() {
+			for !done.Load() {
 				r := mesh.request(http.MethodGet, "shop.example.com", "/", nil)
 				r.URL.Scheme, r.URL.Host = "https", address
 				res, err := transport.RoundTrip(r)
@@ -177,7 +189,7 @@ allow: [{anyone: true}]
 				body, err := io.ReadAll(res.Body)
 				res.Body.Close()
 				if err != nil || res.StatusCode != http.StatusOK {
-					t.Errorf("%d %s %v", res.StatusCode, body, err)
+					t.Errorf("response = %d %s (read error %v), want 200", res.StatusCode, body, err)
 					failed.Store(true)
 					return
 				}
@@ -188,12 +200,14 @@ allow: [{anyone: true}]
 			}
 		})
 	}
-	// step waits until each client has had an answer to a request that it sent after the change, and the instances
-	// answer as they should.
+
+	// step applies a change. It then waits until each client has a response to a request sent after the
+	// change, and the responses are distributed over the instances as expected.
 	step := func(what string, change func(), answered func(map[string]int) bool) {
 		t.Helper()
 		began := time.Now()
 		change()
+
 		var before [len(clients)]int64
 		for i := range clients {
 			before[i] = clients[i].Load()
@@ -201,6 +215,7 @@ allow: [{anyone: true}]
 		mu.Lock()
 		clear(answers)
 		mu.Unlock()
+
 		mesh.eventually(what, func() bool {
 			for i := range clients {
 				if clients[i].Load() < before[i]+2 {
@@ -211,17 +226,20 @@ allow: [{anyone: true}]
 			defer mu.Unlock()
 			return answered(answers) || failed.Load()
 		})
+
 		mu.Lock()
 		defer mu.Unlock()
-		t.Logf("%s: %v after %v", what, answers, time.Since(began).Round(time.Millisecond))
+		t.Logf("step %q: responses per instance = %v after %v", what, answers, time.Since(began).Round(time.Millisecond))
 		if failed.Load() {
 			t.FailNow()
 		}
 	}
+
 	both := func(got map[string]int) bool { return got[a.ip] > 50 && got[b.ip] > 50 }
 	only := func(i *instance) func(map[string]int) bool {
 		return func(got map[string]int) bool { return got[i.ip] > 100 }
 	}
+
 	step("both work", func() {}, both)
 	step("one is killed", a.kill, only(b))
 	step("the other one, too", b.kill, only(far))

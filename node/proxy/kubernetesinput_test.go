@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 )
 
-func TestKubernetesRecordsInputOnRequestAndWithoutATerminal(t *testing.T) {
+func TestKubernetesRecordsInputOnlyIfEnabledWithoutTTY(t *testing.T) {
 	t.Parallel()
 	answersInput := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		c, err := websocket.Accept(w, r, &websocket.AcceptOptions{Subprotocols: []string{"v5.channel.k8s.io"}})
@@ -20,6 +20,7 @@ func TestKubernetesRecordsInputOnRequestAndWithoutATerminal(t *testing.T) {
 		_ = c.Write(r.Context(), websocket.MessageBinary, []byte("\x01done"))
 		_ = c.Close(websocket.StatusNormalClosure, "")
 	})
+
 	for _, tc := range []struct{ input, tty, want string }{
 		{"true", "false", "input:rm file output:done "}, {"true", "true", "output:done "},
 		{"false", "false", "output:done "},
@@ -35,14 +36,15 @@ func TestKubernetesRecordsInputOnRequestAndWithoutATerminal(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		got := ""
-		for _, r := range mesh.kind(audit.KindOutcome, 1) { // no need to wait: the user has got the output
+		for _, r := range mesh.awaitRecords(audit.KindOutcome, 1) { // no wait is needed, because the client has already received the output
 			if r.Content != nil {
 				got += r.Detail[audit.DetailEvent] + ":" + string(r.Content.Data) + " "
 			}
 		}
 		if got != tc.want {
-			t.Errorf("%+v: recorded %q", tc, got)
+			t.Errorf("case %+v: recorded content = %q, want %q", tc, got, tc.want)
 		}
 	}
 }

@@ -17,7 +17,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/proxy"
 )
 
-// tokenMesh has a proxy whose token prod is for a cluster that answers with the credential that it gets.
+// tokenMesh has a proxy with a Kubernetes token named prod. The cluster responds with the credential that
+// it receives.
 type tokenMesh struct {
 	clusterMesh
 	token proxy.KubernetesToken
@@ -27,14 +28,17 @@ func newTokenMesh(t *testing.T, ca []byte) tokenMesh {
 	t.Helper()
 	cluster := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.Header.Get("Impersonate-User") == "" && r.Header.Get("Authorization") != "" {
-			t.Errorf("%s acts as the service account", r.URL)
+			t.Errorf("the request for %s carries the token without Impersonate-User, so it would act as the service account",
+				r.URL)
 		}
 		_, _ = io.WriteString(w, r.Header.Get("Authorization"))
 	}))
 	t.Cleanup(cluster.Close)
+
 	if ca == nil {
 		ca = cluster.Certificate().Raw
 	}
+
 	dir := t.TempDir()
 	mesh := tokenMesh{token: proxy.KubernetesToken{Name: "prod", URL: cluster.URL,
 		CAFile: filepath.Join(dir, "ca.crt"), TokenFile: filepath.Join(dir, "token")}}
@@ -61,53 +65,58 @@ func (mesh tokenMesh) route(token, region, more string, urls ...string) {
 		clusterHost, upstreams, more, token))
 }
 
-// sends checks the credential that the cluster gets with a user's request; empty: the request must fail.
-func (mesh tokenMesh) sends(want string) {
+// expectClusterCredential sends a user's request and checks the credential that the cluster receives. If
+// want is empty, the request must fail.
+func (mesh tokenMesh) expectClusterCredential(want string) {
 	mesh.t.Helper()
 	res := mesh.do(mesh.kubectl(podsPath, "okta/sre"))
 	if want == "" && res.StatusCode < http.StatusInternalServerError || want != "" && res.body != want {
-		mesh.t.Errorf("%d %s, want %q", res.StatusCode, res.body, want)
+		mesh.t.Errorf("response = %d %s, want the cluster to receive %q (a 5xx status if that is empty)",
+			res.StatusCode, res.body, want)
 	}
 }
 
-func TestKubernetesTokenOfTheProxyRotates(t *testing.T) {
+func TestKubernetesProxyTokenIsReloadedFromFile(t *testing.T) {
 	t.Parallel()
 	mesh := newTokenMesh(t, nil)
 	mesh.route("prod", "us-east", "", mesh.token.URL)
-	mesh.sends("Bearer first")
+	mesh.expectClusterCredential("Bearer first")
+
 	writeText(t, mesh.token.TokenFile, "second")
-	mesh.sends("Bearer second")
+	mesh.expectClusterCredential("Bearer second")
+
 	for _, text := range []string{"", "two\nlines", strings.Repeat("a", 17<<10)} {
 		writeText(t, mesh.token.TokenFile, text)
-		mesh.sends("")
+		mesh.expectClusterCredential("")
 	}
 }
 
-func TestKubernetesTokenOfTheProxyGoesNowhereElse(t *testing.T) {
+func TestKubernetesProxyTokenIsSentOnlyToItsCluster(t *testing.T) {
 	t.Parallel()
 	mesh := newTokenMesh(t, nil)
-	// It has the same certificate as the cluster.
+	// This server has the same certificate as the cluster.
 	other := httptest.NewTLSServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
-		t.Errorf("another server got %s %v", r.URL, r.Header)
+		t.Errorf("another server received a request for %s with headers %v, want none", r.URL, r.Header)
 	}))
 	defer other.Close()
+
 	mesh.route("prod", "eu-west", "", other.URL)
-	mesh.sends("")
+	mesh.expectClusterCredential("")
 	mesh.route("staging", "eu-west", "", mesh.token.URL)
-	mesh.sends("")
+	mesh.expectClusterCredential("")
 	mesh.route("prod", "eu-west", "", other.URL, mesh.token.URL)
 	for range 4 {
-		mesh.sends("Bearer first")
+		mesh.expectClusterCredential("Bearer first")
 	}
 
 	mesh.route("prod", "eu-west", "health: /api/v1/secrets, ", mesh.token.URL)
 	target := mesh.proxy.Targets()[0]
-	if _, err := target.Try(t.Context()); err != nil { // the cluster sees whether this has the token
+	if _, err := target.Try(t.Context()); err != nil { // the cluster's handler fails the test if the health check carries the token
 		t.Error(err)
 	}
 }
 
-func TestKubernetesTokenOfTheProxyNeedsItsCA(t *testing.T) {
+func TestKubernetesProxyTokenRequiresMatchingCA(t *testing.T) {
 	t.Parallel()
 	public, private, _ := ed25519.GenerateKey(nil)
 	template := &x509.Certificate{IsCA: true, BasicConstraintsValid: true}
@@ -117,20 +126,20 @@ func TestKubernetesTokenOfTheProxyNeedsItsCA(t *testing.T) {
 	}
 	mesh := newTokenMesh(t, ca)
 	mesh.route("prod", "eu-west", "", mesh.token.URL)
-	mesh.sends("")
+	mesh.expectClusterCredential("")
 
-	writeText(t, mesh.token.CAFile, "") // which must not mean the system's CAs
+	writeText(t, mesh.token.CAFile, "") // an empty CA file must not fall back to the system's CAs
 	if _, err := proxy.New(mesh.cfg); err == nil || !strings.Contains(err.Error(), "no certificate") {
-		t.Errorf("a proxy starts without a CA: %v", err)
+		t.Errorf("New with an empty CA file: got error %v, want \"no certificate\"", err)
 	}
 }
 
-func TestKubernetesTokenMayBeSavedByWindows(t *testing.T) {
+func TestKubernetesTokenFileMayUseWindowsEncodings(t *testing.T) {
 	t.Parallel()
 	mesh := newTokenMesh(t, nil)
 	mesh.route("prod", "us-east", "", mesh.token.URL)
 	for _, text := range []string{"\ufeffab\r\n", "\xff\xfea\x00b\x00\r\x00\n\x00"} {
 		writeText(t, mesh.token.TokenFile, text)
-		mesh.sends("Bearer ab")
+		mesh.expectClusterCredential("Bearer ab")
 	}
 }

@@ -10,8 +10,9 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 )
 
-// switching is a cluster that switches to every protocol, and then echoes. It has no pod with the name gone.
-func switching(w http.ResponseWriter, r *http.Request) {
+// upgradingCluster is a fake cluster that accepts an upgrade to any protocol and then echoes. It reports
+// that the pod "gone" does not exist.
+func upgradingCluster(w http.ResponseWriter, r *http.Request) {
 	to := r.Header.Get("Upgrade")
 	switch {
 	case strings.Contains(r.URL.Path, "/gone/"):
@@ -23,6 +24,7 @@ func switching(w http.ResponseWriter, r *http.Request) {
 	case r.URL.Query().Has("h2c"):
 		to = "h2c"
 	}
+
 	c, rw, err := http.NewResponseController(w).Hijack()
 	if err != nil {
 		return
@@ -32,7 +34,7 @@ func switching(w http.ResponseWriter, r *http.Request) {
 	_, _ = io.Copy(c, rw)
 }
 
-// upgrade asks for a protocol: for SPDY by POST, as client-go does.
+// upgrade requests an upgrade to protocol. Like client-go, it uses POST for anything but WebSocket.
 func (mesh clusterMesh) upgrade(protocol, target, group string, header ...string) *http.Response {
 	mesh.t.Helper()
 	r := mesh.kubectl(target, group)
@@ -43,6 +45,7 @@ func (mesh clusterMesh) upgrade(protocol, target, group string, header ...string
 	for i := 0; i < len(header); i += 2 {
 		r.Header.Set(header[i], header[i+1])
 	}
+
 	res, err := mesh.server.Client().Transport.RoundTrip(r)
 	if err != nil {
 		mesh.t.Fatal(err)
@@ -51,9 +54,9 @@ func (mesh clusterMesh) upgrade(protocol, target, group string, header ...string
 	return res
 }
 
-func TestKubernetesUpgrades(t *testing.T) {
+func TestKubernetesUpgradesAreAllowedByPathAndAccess(t *testing.T) {
 	t.Parallel()
-	mesh := newClusterMesh(t, options{app: http.HandlerFunc(switching)})
+	mesh := newClusterMesh(t, options{app: http.HandlerFunc(upgradingCluster)})
 	const spdy, socket, writer, reader = "SPDY/3.1", "websocket", "okta/sre", "okta/eng"
 	const passes, stripped, refused = http.StatusSwitchingProtocols, http.StatusBadRequest, http.StatusForbidden
 	for _, tc := range []struct {
@@ -91,64 +94,68 @@ func TestKubernetesUpgrades(t *testing.T) {
 		{socket, "/logs?watch=1", reader, refused},
 	} {
 		if res := mesh.upgrade(tc.protocol, tc.target, tc.group); res.StatusCode != tc.want {
-			t.Errorf("%+v: got %d", tc, res.StatusCode)
+			t.Errorf("upgrade %+v: status = %d, want %v", tc, res.StatusCode, tc.want)
 		}
 	}
 }
 
-func TestKubernetesSPDYEndsWithTheAccess(t *testing.T) {
+func TestKubernetesSPDYStreamEndsWhenAccessIsRemoved(t *testing.T) {
 	t.Parallel()
-	mesh := newClusterMesh(t, options{app: http.HandlerFunc(switching)})
+	mesh := newClusterMesh(t, options{app: http.HandlerFunc(upgradingCluster)})
 	c, ok := mesh.upgrade("SPDY/3.1", podsPath+"/web/exec?command=id", "okta/sre").Body.(io.ReadWriter)
 	if !ok {
-		t.Fatal("the protocol was not switched")
+		t.Fatal("the response body is not writable, want an upgraded connection")
 	}
-	const sent = "\x82\x01\n" // after these bytes, a WebSocket would get a Close frame
+
+	const sent = "\x82\x01\n" // looks like a complete WebSocket frame, after which a WebSocket would get a Close frame
 	_, _ = io.WriteString(c, sent)
 	from := bufio.NewReader(c)
 	if got, err := from.ReadString('\n'); got != sent {
-		t.Fatalf("%q, %v", got, err)
+		t.Fatalf("echo = %q (error %v), want the bytes that were sent", got, err)
 	}
-	for _, r := range mesh.kind(audit.KindDecision, 2) {
+
+	for _, r := range mesh.awaitRecords(audit.KindDecision, 2) {
 		if r.Detail["command"] != "id" {
-			t.Errorf("%+v", r)
+			t.Errorf("decision record = %+v, want the command \"id\"", r)
 		}
 	}
+
 	mesh.apply(settingsYAML + strings.Replace(clusterYAML, "okta/sre", "okta/others", 1))
 	if rest, _ := io.ReadAll(from); len(rest) > 0 {
-		t.Errorf("the mesh wrote %q into SPDY", rest)
+		t.Errorf("the proxy wrote %q into the SPDY stream, want it closed without further data", rest)
 	}
 }
 
-func TestKubernetesRefusesSPDYThatItShouldRecord(t *testing.T) {
+func TestKubernetesRefusesSPDYExecOnRecordingRoute(t *testing.T) {
 	t.Parallel()
-	mesh := newClusterMesh(t, options{app: http.HandlerFunc(switching), routes: "audit: {content: true}\n"})
+	mesh := newClusterMesh(t, options{app: http.HandlerFunc(upgradingCluster), routes: "audit: {content: true}\n"})
 	for target, want := range map[string]string{
 		"/web/exec": "iapmesh: This route records", "/web/attach": "iapmesh: This route records",
 		"/gone/exec": "no such pod",
 	} {
 		res := mesh.upgrade("SPDY/3.1", podsPath+target, "okta/sre")
 		if res.StatusCode != http.StatusBadRequest {
-			t.Fatalf("%s: %d", target, res.StatusCode)
+			t.Fatalf("SPDY upgrade of %s: status = %d, want 400", target, res.StatusCode)
 		}
 		if body, _ := io.ReadAll(res.Body); !strings.Contains(string(body), want) {
-			t.Errorf("%s: %s", target, body)
+			t.Errorf("SPDY upgrade of %s: body = %s, want it to contain %q", target, body, want)
 		}
 	}
+
 	if res := mesh.upgrade("SPDY/3.1", podsPath+"/web/portforward", "okta/sre"); res.StatusCode != 101 {
-		t.Errorf("portforward: %d", res.StatusCode)
+		t.Errorf("SPDY upgrade of portforward: status = %d, want 101", res.StatusCode)
 	}
 }
 
-func TestKubernetesTakesWebSocketsOfDashboards(t *testing.T) {
+func TestKubernetesAllowsCrossOriginWebSocketsByDefault(t *testing.T) {
 	t.Parallel()
 	for setting, want := range map[string]int{
 		"": http.StatusSwitchingProtocols, "cross_origin: refuse_websockets\n": http.StatusForbidden,
 	} {
-		mesh := newClusterMesh(t, options{app: http.HandlerFunc(switching), routes: setting})
+		mesh := newClusterMesh(t, options{app: http.HandlerFunc(upgradingCluster), routes: setting})
 		res := mesh.upgrade("websocket", podsPath+"?watch=1", "okta/eng", "Origin", "http://localhost:4466")
 		if res.StatusCode != want {
-			t.Errorf("%q: %d", setting, res.StatusCode)
+			t.Errorf("cross-origin WebSocket with the setting %q: status = %d, want %v", setting, res.StatusCode, want)
 		}
 	}
 }

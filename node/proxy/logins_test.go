@@ -22,8 +22,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// A protocol is a field of a route that points to its settings.
-func TestEachProtocolHasAProbe(t *testing.T) {
+// The test treats every exported pointer field of a Route as the settings of a protocol.
+func TestEveryProtocolHasLoginProbe(t *testing.T) {
 	t.Parallel()
 	p := newTestMesh(t, options{}).proxy
 	var probed []string
@@ -38,6 +38,7 @@ func TestEachProtocolHasAProbe(t *testing.T) {
 		}
 		probed = append(probed, field.Tag.Get("yaml"))
 	}
+
 	for _, scheme := range p.GatewaySchemes() {
 		if !slices.Contains(probed, scheme) {
 			t.Errorf("%s:// has no probe: only %q have one", scheme, probed)
@@ -45,7 +46,7 @@ func TestEachProtocolHasAProbe(t *testing.T) {
 	}
 }
 
-// logInAsDoctor is doctor at the only target of the mesh.
+// logInAsDoctor runs doctor's login check against the mesh's only target, and returns the result as text.
 func (mesh *testMesh) logInAsDoctor() string {
 	err := mesh.proxy.Targets()[0].LogIn(mesh.t.Context(), "admin/ana", patience)[""]
 	switch {
@@ -64,13 +65,13 @@ func loginRoute(protocol string) string {
 		"identity_providers: [okta]\nallow: [{groups: [okta/sre]}]\nsecret_headers: {Authorization: token}\n" + protocol + "\n"
 }
 
-func TestProbesOverHTTP(t *testing.T) {
+func TestKubernetesAndMCPLoginProbesClassifyResponses(t *testing.T) {
 	t.Parallel()
 	const cluster, tools = "kubernetes: {}", "mcp: {}"
 	const review = "POST /apis/authorization.k8s.io/v1/selfsubjectaccessreviews"
 	for _, c := range []struct {
 		name, protocol string
-		answers        []string // the status, and maybe a body
+		answers        []string // the server's successive responses: a status, optionally followed by a body
 		want, gets     string
 	}{
 		{"a cluster", cluster, []string{"200"}, "OK", "GET /api as iapmesh:login-check"},
@@ -99,6 +100,7 @@ func TestProbesOverHTTP(t *testing.T) {
 				func(w http.ResponseWriter, r *http.Request) {
 					mu.Lock()
 					defer mu.Unlock()
+
 					line := r.Method + " " + r.URL.Path
 					body, _ := io.ReadAll(r.Body)
 					if _, method, ok := strings.Cut(string(body), `"method":"`); ok {
@@ -107,10 +109,13 @@ func TestProbesOverHTTP(t *testing.T) {
 					if user := r.Header.Get("Impersonate-User"); user != "" {
 						line += " as " + user
 					}
+
 					asserted := r.Header.Get("X-Iapmesh-Jwt-Assertion") != ""
 					if r.Header.Get("Authorization") != "Bearer of-the-mesh" || asserted == (c.protocol == cluster) {
-						t.Errorf("%s has the headers %v", line, r.Header)
+						t.Errorf("the probe request %s has the headers %v, want the route's credential, and an assertion only for MCP",
+							line, r.Header)
 					}
+
 					var status int
 					answer := c.answers[min(len(got), len(c.answers)-1)]
 					fmt.Sscan(answer, &status)
@@ -122,65 +127,76 @@ func TestProbesOverHTTP(t *testing.T) {
 					w.WriteHeader(status)
 					fmt.Fprint(w, answer[3:])
 				})})
+
 			mesh.storeSecret("token", "Bearer of-the-mesh")
 			result := mesh.logInAsDoctor()
+
 			mu.Lock()
 			defer mu.Unlock()
 			if !strings.HasPrefix(result, c.want) || strings.Join(got, ", ") != c.gets {
-				t.Errorf("%s after %q, want %s after %s", result, got, c.want, c.gets)
+				t.Errorf("probe result = %s after the requests %q, want %s after %s", result, got, c.want, c.gets)
 			}
 			if warns := len(mesh.proxy.LoginWarnings()) > 0; warns != strings.HasPrefix(c.want, "failure") {
-				t.Errorf("it warns: %t", warns)
+				t.Errorf("login warning raised = %t, want one only if the probe failed", warns)
 			}
 		})
 	}
 }
 
-func TestEachProbeHasItsRecord(t *testing.T) {
+func TestLoginProbesAreAuditedAndNotRepeatedUntilChange(t *testing.T) {
 	t.Parallel()
 	var got atomic.Int64
 	mesh := newTestMesh(t, options{routes: loginRoute("kubernetes: {}\naudit: {on_failure: serve}"),
-		now: sync.OnceValue(time.Now), // so that no pause ends
+		now: sync.OnceValue(time.Now), // a frozen clock, so that the back-off between probes never ends
 		app: http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 			got.Add(1)
 			w.WriteHeader(http.StatusUnauthorized)
 		})})
+
 	if result := mesh.logInAsDoctor(); !strings.HasPrefix(result, "failure: secret token") ||
 		len(mesh.proxy.LoginWarnings()) > 0 {
-		t.Errorf("without the secret: %s, and %v", result, mesh.proxy.LoginWarnings())
+		t.Errorf("without the secret: probe result = %s with warnings %v, want a failure about the secret and no warning",
+			result, mesh.proxy.LoginWarnings())
 	}
+
 	mesh.storeSecret("token", "Basic b2xk")
-	mesh.auditLog.full(errors.New("it is full"))
+	mesh.auditLog.rejectWith(errors.New("it is full"))
 	if result := mesh.logInAsDoctor(); !strings.HasPrefix(result, "unproved") || got.Load() > 0 {
-		t.Errorf("without a record: %s, after %d requests", result, got.Load())
+		t.Errorf("with a full audit log: probe result = %s after %d requests, want \"unproved\" and no request",
+			result, got.Load())
 	}
-	mesh.auditLog.full(nil)
+
+	mesh.auditLog.rejectWith(nil)
 	mesh.logInAsDoctor()
-	decision, outcome := mesh.kind(audit.KindDecision, 2)[1], mesh.kind(audit.KindOutcome, 2)[1]
+	decision, outcome := mesh.awaitRecords(audit.KindDecision, 2)[1], mesh.awaitRecords(audit.KindOutcome, 2)[1]
 	writer := audit.Writer{Node: "eu", Region: "eu-west", ProvisioningKey: "key-of-eu", Proxy: true}
 	if decision.Route != "prod" || decision.Detail["by"] != "admin/ana" || decision.Destination != mesh.app.URL ||
 		decision.Detail[audit.DetailLoginCheck] != "doctor" || writer.Implausible(&decision) != "" ||
 		outcome.RequestID != decision.RequestID || !strings.Contains(outcome.Reason, "answers 401") {
-		t.Errorf("%+v\nthen %+v", decision, outcome)
+		t.Errorf("probe records =\n%+v\n%+v\nwant a decision for doctor's check by admin/ana, and its outcome with the 401",
+			decision, outcome)
 	}
-	mesh.storeSecret("token", "Basic b2xk") // as when the leader encrypts it anew
+
+	mesh.storeSecret("token", "Basic b2xk") // the same value, as when the leader re-encrypts it
 	mesh.logInAsDoctor()
 	if got.Load() != 1 {
-		t.Errorf("the password was sent %d times", got.Load())
+		t.Errorf("the rejected password was sent %d times, want 1", got.Load())
 	}
+
 	mesh.storeSecret("token", "Basic bmV3")
 	mesh.logInAsDoctor()
 	if got.Load() != 2 {
-		t.Error("a new password is not tried at once")
+		t.Error("a new password was not probed at once, want a second request")
 	}
+
 	mesh.apply(settingsYAML + loginRoute("kubernetes: {}\ntitle: Production"))
 	mesh.logInAsDoctor()
 	if got.Load() != 3 {
-		t.Error("a changed route is not tried at once")
+		t.Error("a changed route was not probed at once, want a third request")
 	}
 }
 
-func TestAUserNeverGetsTheServers401(t *testing.T) {
+func TestUpstream401BecomesBadGateway(t *testing.T) {
 	t.Parallel()
 	for _, protocol := range []string{"kubernetes", "mcp"} {
 		for _, region := range []string{"eu-west", "us-east"} {
@@ -191,23 +207,25 @@ func TestAUserNeverGetsTheServers401(t *testing.T) {
 					w.Header().Set("Www-Authenticate", "Bearer realm=vendor")
 					w.WriteHeader(http.StatusUnauthorized)
 				})}, "us")
+
 				mesh.storeSecret("token", "Bearer old")
 				token, _ := mesh.signInAs("okta/sre")
 				res := mesh.do(mesh.callMCP(token, rpc("tools/list", "{}")))
 				if res.StatusCode != http.StatusBadGateway || res.Header.Get("Www-Authenticate") != "" ||
 					!strings.Contains(res.body, `"message":"iapmesh: The server has refused the mesh`) {
-					t.Errorf("%d %v %s", res.StatusCode, res.Header, res.body)
+					t.Errorf("response = %d %v %s, want 502 with the mesh's own message and no WWW-Authenticate",
+						res.StatusCode, res.Header, res.body)
 				}
 			})
 		}
 	}
 }
 
-func TestOnlyANodesOwn401ReachesTheUser(t *testing.T) {
+func TestRelayed401ReachesUserOnlyIfNodeGeneratedIt(t *testing.T) {
 	t.Parallel()
 	for own, want := range map[string]int{
 		"": http.StatusBadGateway, "invalid_token": http.StatusUnauthorized,
-		"session_ended": http.StatusForbidden, // of a node of 0.3, which has forwarded the request
+		"session_ended": http.StatusForbidden, // as a node of release 0.3 responds after it has forwarded the request
 	} {
 		old := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 			w.Header().Set("X-Iapmesh-Response", own)
@@ -217,6 +235,7 @@ func TestOnlyANodesOwn401ReachesTheUser(t *testing.T) {
 		old.Config.Protocols.SetUnencryptedHTTP2(true)
 		old.Start()
 		t.Cleanup(old.Close)
+
 		mesh := newFarMesh(t, options{routes: clusterYAML}, "us")
 		cfg := mesh.cfg
 		cfg.DialNode = func(context.Context, string) (net.Conn, error) { return net.Dial("tcp", old.Listener.Addr().String()) }
@@ -225,17 +244,19 @@ func TestOnlyANodesOwn401ReachesTheUser(t *testing.T) {
 			t.Fatal(err)
 		}
 		mesh.server.Config.Handler = near
+
 		if res := mesh.do(clusterMesh{mesh}.kubectl(podsPath, "okta/sre")); res.StatusCode != want {
-			t.Errorf("%q: %d %s", own, res.StatusCode, res.body)
+			t.Errorf("401 from the far node with the code %q: response = %d %s, want status %v",
+				own, res.StatusCode, res.body, want)
 		}
 	}
 }
 
-func TestEndAtAnotherNodeIsAnsweredEvenIfItsBodyIsCut(t *testing.T) {
+func TestFarNodeSessionEndIsReportedDespiteTruncatedBody(t *testing.T) {
 	t.Parallel()
 	far := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		w.Header().Set("X-Iapmesh-Response", "session_ended")
-		w.Header().Set("Content-Length", "100") // the body never comes
+		w.Header().Set("Content-Length", "100") // the body is never sent
 		w.WriteHeader(http.StatusForbidden)
 		http.NewResponseController(w).Flush()
 	}))
@@ -256,15 +277,15 @@ func TestEndAtAnotherNodeIsAnsweredEvenIfItsBodyIsCut(t *testing.T) {
 	res := mesh.do(clusterMesh{mesh}.kubectl(podsPath, "okta/sre"))
 
 	if res.StatusCode != http.StatusForbidden || !strings.Contains(res.body, "session") {
-		t.Errorf("%d %s", res.StatusCode, res.body)
+		t.Errorf("response = %d %s, want a 403 that mentions the session", res.StatusCode, res.body)
 	}
 }
 
-func TestTheProbeDecidesWhetherAUsersFailureIsAWarning(t *testing.T) {
+func TestUserLoginFailureWarnsOnlyIfProbeFailsToo(t *testing.T) {
 	t.Parallel()
 	const cannot = `{"message":"User \"mesh\" cannot impersonate resource \"users\"","status":{"allowed":false}}`
 	for name, c := range map[string]struct {
-		protocol, refuses string // the beginning of paths
+		protocol, refuses string // refuses is the prefix of the paths that the server rejects
 		status            int
 		warns             bool
 	}{
@@ -275,7 +296,7 @@ func TestTheProbeDecidesWhetherAUsersFailureIsAWarning(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			var repaired atomic.Bool
-			now := sync.OnceValue(time.Now) // so that no second probe comes
+			now := sync.OnceValue(time.Now) // a frozen clock, so that no second probe runs
 			mesh := newTestMesh(t, options{routes: loginRoute(c.protocol), now: now, app: http.HandlerFunc(
 				func(w http.ResponseWriter, r *http.Request) {
 					w.Header().Set("Content-Type", "application/json")
@@ -287,45 +308,50 @@ func TestTheProbeDecidesWhetherAUsersFailureIsAWarning(t *testing.T) {
 			mesh.storeSecret("token", "Bearer old")
 			mesh.run(mesh.proxy.RunLogins)
 			token, _ := mesh.signInAs("okta/sre")
+
 			call := func(path string) response {
 				r := mesh.callMCP(token, rpc("ping", "{}"))
 				r.URL.Opaque = path
 				return mesh.do(r)
 			}
+
 			if res := call("/admin"); c.status == http.StatusForbidden && res.body != cannot {
-				t.Errorf("the user reads %s", res.body)
+				t.Errorf("the client received %s, want the cluster's own 403 body", res.body)
 			}
-			mesh.eventually("a probe", func() bool {
-				return slices.ContainsFunc(mesh.kind(audit.KindDecision, 0),
+
+			mesh.eventually("the mesh has started a login probe", func() bool {
+				return slices.ContainsFunc(mesh.awaitRecords(audit.KindDecision, 0),
 					func(r audit.Record) bool { return r.Detail[audit.DetailLoginCheck] == "mesh" })
 			})
 			if !c.warns {
-				// It waits for the turn of the first probe.
+				// Doctor's check waits until the first probe has finished.
 				if result := mesh.logInAsDoctor(); result != "OK" || len(mesh.proxy.LoginWarnings()) > 0 {
-					t.Errorf("%s, and %v", result, mesh.proxy.LoginWarnings())
+					t.Errorf("doctor's result = %s with warnings %v, want OK and none", result, mesh.proxy.LoginWarnings())
 				}
 				return
 			}
-			mesh.eventually("a warning", func() bool { return len(mesh.proxy.LoginWarnings()) == 1 })
+
+			mesh.eventually("the proxy reports one login warning", func() bool { return len(mesh.proxy.LoginWarnings()) == 1 })
 			repaired.Store(true)
 			call("/mcp")
 			if len(mesh.proxy.LoginWarnings()) > 0 {
-				t.Error("it warns after a user was served")
+				t.Error("the login warning remains after a user's request succeeded, want it cleared")
 			}
 		})
 	}
 }
 
-func TestAWarningNamesEachLoginOfItsRouteThatFails(t *testing.T) {
+func TestLoginWarningListsEveryFailingLoginOfRoute(t *testing.T) {
 	t.Parallel()
 	failing := func(route, upstream, account string) loginprobe.Failing {
 		return loginprobe.Failing{Cause: "refused",
 			Login: loginprobe.Login{Route: route, Upstream: upstream, Account: account}}
 	}
+
 	got := proxy.WarningsOfLogins([]loginprobe.Failing{failing("db", "a", "reader"), failing("db", "a", "writer"),
 		failing("db", "b", "reader"), failing("tools", "c", "")})
 	if len(got) != 2 || !strings.HasSuffix(got[0].Text, "a of route db (nor as writer, at b): refused") ||
 		!strings.HasSuffix(got[1].Text, "c of route tools: refused") {
-		t.Error(got)
+		t.Errorf("warnings = %v, want one for db that lists its three logins, and one for tools", got)
 	}
 }

@@ -38,17 +38,19 @@ allow: [{anyone: true}]
 
 const toolList = `{"jsonrpc":"2.0","id":7,"result":{"tools":[{"name":"drop"},{"name":"search"}]}}`
 
-// mcpServer answers with its list of tools, and says in headers what it got.
+// mcpServer is a fake MCP server. It responds with its list of tools, and echoes details of the request in
+// response headers.
 type mcpServer struct {
 	name    string
 	calls   atomic.Int64
-	waiting chan struct{} // a call of wait_… has come
+	waiting chan struct{} // receives a value when a call of a wait_… tool arrives
 }
 
 func (s *mcpServer) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	s.calls.Add(1)
 	body, _ := io.ReadAll(r.Body)
 	has := func(text string) bool { return strings.Contains(string(body), text) }
+
 	h := w.Header()
 	h.Set("X-Instance", s.name)
 	h.Set("X-Body", fmt.Sprint(r.ContentLength, r.Trailer, string(body)))
@@ -58,6 +60,7 @@ func (s *mcpServer) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	if has("initialize") || r.Header.Get("Mcp-Session-Id") != "" {
 		h.Set("Mcp-Session-Id", "1")
 	}
+
 	switch {
 	case has("broken"):
 		fmt.Fprint(w, "[", toolList, "]")
@@ -74,7 +77,8 @@ func (s *mcpServer) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-// inBothRegions runs a test with the server beside the node that is asked, and behind a second node.
+// inBothRegions runs a test twice: with the MCP server in the region of the node that the client calls, and
+// in another region behind a second node.
 func inBothRegions(t *testing.T, test func(t *testing.T, mesh *testMesh, server *mcpServer, nodes int)) {
 	for region, nodes := range map[string]int{"eu-west": 1, "us-east": 2} {
 		t.Run(region, func(t *testing.T) {
@@ -90,7 +94,8 @@ func rpc(method, params string) string {
 	return `{"jsonrpc":"2.0","id":7,"method":"` + method + `","params":` + params + `}`
 }
 
-// callMCP is a POST, or a GET without a body. Headers have the form "Name: value".
+// callMCP returns a POST request with the given body, or a GET request if body is empty. Each header has
+// the form "Name: value".
 func (mesh *testMesh) callMCP(token *http.Cookie, body string, headers ...string) *http.Request {
 	r := mesh.request(http.MethodGet, "tools.example.com", "/mcp", nil)
 	if body != "" {
@@ -107,9 +112,9 @@ func (mesh *testMesh) callMCP(token *http.Cookie, body string, headers ...string
 	return r
 }
 
-// decisionsOf returns the records that the nodes have of a response.
+// decisionsOf returns the decision records of all nodes for the request that res answers.
 func (mesh *testMesh) decisionsOf(res response) (out []audit.Record) {
-	for _, r := range mesh.kind(audit.KindDecision, 1) {
+	for _, r := range mesh.awaitRecords(audit.KindDecision, 1) {
 		if r.RequestID == res.Header.Get("X-Request-Id") {
 			out = append(out, r)
 		}
@@ -117,29 +122,33 @@ func (mesh *testMesh) decisionsOf(res response) (out []audit.Record) {
 	return out
 }
 
-func TestMCPDecidesForEachTool(t *testing.T) {
+func TestMCPAuthorizesEachToolCall(t *testing.T) {
 	t.Parallel()
 	inBothRegions(t, func(t *testing.T, mesh *testMesh, server *mcpServer, nodes int) {
 		eng, _ := mesh.signInAs("okta/eng")
 		sales, _ := mesh.signInAs("okta/sales")
 		search := rpc("tools/call", `{"name":"search","arguments":{"q": "secret"}}`)
+
 		r := mesh.callMCP(eng, search)
 		r.ContentLength, r.Trailer = -1, http.Header{"Mcp-Name": {"drop"}}
 		res := mesh.do(r)
 		if got := res.Header.Get("X-Body"); got != fmt.Sprint(len(search), " map[]", search) ||
 			res.Header.Get("X-Authorization") != "" {
-			t.Errorf("%s: the server got %v", res.Status, res.Header)
+			t.Errorf("allowed call returned %s with the echoed request %v, want the exact body, no trailer and no Authorization at the server",
+				res.Status, res.Header)
 		}
+
 		records := mesh.decisionsOf(res)
 		for _, r := range records {
 			if r.Actor.Email != "ana@example.com" || r.Detail["tool"] != "search" || r.Detail["mcp_method"] != "tools/call" ||
 				r.Detail["arguments_sha256"] != fmt.Sprintf("%x", sha256.Sum256([]byte(`{"q": "secret"}`))) ||
 				strings.Contains(fmt.Sprint(r), "secret") {
-				t.Errorf("record: %+v", r)
+				t.Errorf("decision record = %+v, want ana's call of search, with only a digest of the arguments", r)
 			}
 		}
 		if len(records) != nodes || mesh.contents() != nil {
-			t.Errorf("%d records, and the content %q", len(records), mesh.contents())
+			t.Errorf("got %d decision records and recorded content %q, want %v records (one per node) and no content",
+				len(records), mesh.contents(), nodes)
 		}
 
 		for _, c := range []struct {
@@ -159,42 +168,44 @@ func TestMCPDecidesForEachTool(t *testing.T) {
 			res := mesh.do(c.r)
 			if res.StatusCode != c.status || !strings.Contains(res.body, c.text) ||
 				!strings.Contains(res.body, res.Header.Get("X-Request-Id")) {
-				t.Errorf("%s %s, want %d with %s", res.Status, res.body, c.status, c.text)
+				t.Errorf("refusal = %s %s, want status %d with %s and the request ID", res.Status, res.body, c.status, c.text)
 			}
 			if r := mesh.decisionsOf(res); c.status != 401 && (len(r) != 1 || r[0].Decision != audit.Deny) {
-				t.Errorf("records of %s: %+v", res.body, r)
+				t.Errorf("decision records for the response %s = %+v, want exactly one deny", res.body, r)
 			}
 		}
 		if n := server.calls.Load(); n != 1 {
-			t.Errorf("the server got %d calls", n)
+			t.Errorf("the server received %d calls, want only the allowed one", n)
 		}
 	})
 }
 
-func TestMCPRecordsArgumentsOnRequest(t *testing.T) {
+func TestMCPRecordsArgumentsIfContentIsAudited(t *testing.T) {
 	t.Parallel()
 	inBothRegions(t, func(t *testing.T, mesh *testMesh, server *mcpServer, nodes int) {
 		region := []string{"eu-west", "us-east"}[nodes-1]
 		mesh.apply(settingsYAML + strings.NewReplacer("UPSTREAMS", "{url: http://APP, region: "+region+"}",
 			"mcp: {}", "mcp: {}\naudit: {content: true}").Replace(mcpRoutes))
 		token, sid := mesh.signInAs("okta/eng")
+
 		r := mesh.callMCP(token, rpc("tools/call", `{"name":"wait_json","arguments":{"q":"secret"}}`))
 		go func() {
 			if res, err := mesh.server.Client().Transport.RoundTrip(r); err == nil {
 				res.Body.Close()
 			}
 		}()
-		<-server.waiting // the record must be there before the server has the call
+
+		<-server.waiting // the record must already exist when the server receives the call
 		defer mesh.revoke(sid)
 		if got := mesh.contents(); len(got) != 1 || got[0] != region+` {"q":"secret"}` {
-			t.Errorf("content: %q", got)
+			t.Errorf("recorded content = %q, want the arguments once, from the server's region", got)
 		}
 	})
 }
 
-// contents returns region and content of each record that has any.
+// contents returns "REGION CONTENT" for each audit record that has content.
 func (mesh *testMesh) contents() (out []string) {
-	for _, r := range mesh.kind(audit.KindOutcome, 0) {
+	for _, r := range mesh.awaitRecords(audit.KindOutcome, 0) {
 		if r.Content != nil {
 			out = append(out, r.Region+" "+string(r.Content.Data))
 		}
@@ -212,20 +223,24 @@ func TestMCPListsOnlyAllowedTools(t *testing.T) {
 			res := mesh.do(mesh.callMCP(token, rpc("tools/list", "{}"), "Accept-Encoding: gzip"))
 			if res.body != want || res.Header.Get("X-Accept-Encoding") != "identity" ||
 				res.Header.Get("Cache-Control") != "private" {
-				t.Errorf("%s: %s, %v", group, res.body, res.Header)
+				t.Errorf("group %s: tools/list = %s with headers %v, want %s, requested uncompressed and marked private",
+					group, res.body, res.Header, want)
 			}
+
 			if res = mesh.do(mesh.callMCP(token, "", "Last-Event-Id: 1")); res.body != "data: "+want+"\n\n" {
-				t.Errorf("%s, resumed: %q", group, res.body)
+				t.Errorf("group %s: resumed event stream = %q, want one event with %s", group, res.body, want)
 			}
+
 			res = mesh.do(mesh.callMCP(token, rpc("tools/list", `{"cursor":"broken"}`)))
 			if res.StatusCode != http.StatusBadGateway || !strings.Contains(res.body, `"id":7,"error"`) {
-				t.Errorf("%s, not readable: %s %s", group, res.Status, res.body)
+				t.Errorf("group %s: response for an unparsable tool list = %s %s, want 502 with a JSON-RPC error",
+					group, res.Status, res.body)
 			}
 		}
 	})
 }
 
-func TestMCPCallsEndWithAccess(t *testing.T) {
+func TestMCPCallsEndWhenAccessEnds(t *testing.T) {
 	t.Parallel()
 	inBothRegions(t, func(t *testing.T, mesh *testMesh, server *mcpServer, _ int) {
 		for _, c := range []struct {
@@ -250,18 +265,19 @@ func TestMCPCallsEndWithAccess(t *testing.T) {
 				}
 				ended <- fmt.Sprint(string(body), err)
 			}()
+
 			if <-server.waiting; c.tool == "wait_stream" {
 				<-began
 			}
 			c.end(sid)
 			if got := <-ended; !strings.Contains(got, c.want) {
-				t.Errorf("%s ended with %s, want %s", c.tool, got, c.want)
+				t.Errorf("the call of %s ended with %s, want it to contain %s", c.tool, got, c.want)
 			}
 		}
 	})
 }
 
-func TestMCPCallIsNotSentIfAccessEndsWhileItIsRead(t *testing.T) {
+func TestMCPCallIsNotForwardedIfAccessEndsDuringUpload(t *testing.T) {
 	t.Parallel()
 	server := &mcpServer{}
 	var ahead atomic.Int64
@@ -269,13 +285,15 @@ func TestMCPCallIsNotSentIfAccessEndsWhileItIsRead(t *testing.T) {
 		now: func() time.Time { return time.Now().Add(time.Duration(ahead.Load())) }})
 	client := &http.Transport{ExpectContinueTimeout: patience}
 	defer client.CloseIdleConnections()
+
 	for name, end := range map[string]func(sid string){
 		"revoked": mesh.revoke, "expired": func(string) { ahead.Store(int64(2 * time.Hour)) },
 	} {
 		ahead.Store(0)
 		token, sid := mesh.signInAs("okta/eng")
 		body := rpc("tools/call", `{"name":"search"}`)
-		mesh.do(mesh.callMCP(token, body)) // now the node has a connection to the server
+		mesh.do(mesh.callMCP(token, body)) // gives the node an open connection to the server
+
 		r := mesh.callMCP(token, body, "Expect: 100-continue")
 		r = r.WithContext(httptrace.WithClientTrace(r.Context(), &httptrace.ClientTrace{
 			Got100Continue: func() { end(sid) }}))
@@ -283,18 +301,21 @@ func TestMCPCallIsNotSentIfAccessEndsWhileItIsRead(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		if res.Body.Close(); res.StatusCode != http.StatusUnauthorized ||
 			!strings.Contains(res.Header.Get("Www-Authenticate"), "invalid_token") {
-			t.Errorf("%s: %s, %v", name, res.Status, res.Header)
+			t.Errorf("session %s during the upload: response = %s with headers %v, want 401 with invalid_token",
+				name, res.Status, res.Header)
 		}
 	}
-	mesh.app.Close() // it waits for its requests
+
+	mesh.app.Close() // Close waits for outstanding requests
 	if n := server.calls.Load(); n != 2 {
-		t.Errorf("the server got %d calls, want 2", n)
+		t.Errorf("the server received %d calls, want only the 2 warm-up calls", n)
 	}
 }
 
-func TestMCPSessionsBelongToAUserAndAnUpstream(t *testing.T) {
+func TestMCPSessionIsBoundToUserAndUpstream(t *testing.T) {
 	t.Parallel()
 	for _, region := range []string{"eu-west", "us-east"} {
 		instances, servers, upstreams := map[string]*httptest.Server{}, map[string]*mcpServer{}, ""
@@ -304,14 +325,17 @@ func TestMCPSessionsBelongToAUserAndAnUpstream(t *testing.T) {
 			defer instances[name].Close()
 			upstreams += fmt.Sprintf("{url: %q, region: %s},", instances[name].URL, region)
 		}
+
 		mesh := newFarMesh(t, options{routes: strings.ReplaceAll(mcpRoutes, "UPSTREAMS", upstreams)}, "us1", "us2")
 		ana, _ := mesh.signInAs("okta/eng")
 		first := mesh.do(mesh.callMCP(ana, rpc("initialize", "{}")))
 		id, instance, ping := first.Header.Get("Mcp-Session-Id"), first.Header.Get("X-Instance"), rpc("ping", "{}")
+
 		for range 16 {
 			h := mesh.do(mesh.callMCP(ana, ping, "Mcp-Session-Id: "+id)).Header
 			if h.Get("X-Instance") != instance || h.Get("X-Mcp-Session-Id") != "1" || h.Get("Mcp-Session-Id") != id {
-				t.Fatalf("%s: the session %s of instance %s: %v", region, id, instance, h)
+				t.Fatalf("%s: a ping in session %s, begun at instance %s, has the headers %v, want the same instance and session",
+					region, id, instance, h)
 			}
 		}
 
@@ -320,6 +344,7 @@ func TestMCPSessionsBelongToAUserAndAnUpstream(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		otherRoute := mesh.callMCP(ana, ping, "Mcp-Session-Id: "+id)
 		otherRoute.Host = "open.example.com"
 		for name, r := range map[string]*http.Request{
@@ -327,37 +352,43 @@ func TestMCPSessionsBelongToAUserAndAnUpstream(t *testing.T) {
 			"the server's id": mesh.callMCP(ana, ping, "Mcp-Session-Id: 1"), "another route": otherRoute,
 		} {
 			if res := mesh.do(r); res.StatusCode != http.StatusNotFound || strings.Contains(res.body, "jsonrpc") {
-				t.Errorf("%s, %s: %s %s", region, name, res.Status, res.body)
+				t.Errorf("%s, session ID misused (%s): response = %s %s, want a 404 that is not JSON-RPC",
+					region, name, res.Status, res.body)
 			}
 		}
+
 		instances[instance].Close()
-		mesh.eventually("the session ends with its instance", func() bool {
+		mesh.eventually("the session gets 404 after its instance stopped", func() bool {
 			res := mesh.do(mesh.callMCP(ana, ping, "Mcp-Session-Id: "+id))
 			if res.Header.Get("X-Iapmesh-Region") != region {
-				t.Fatalf("the first node gave up on %s, where the other instance works: %s", region, res.body)
+				t.Fatalf("the response did not come from the region %s, although its other instance works: %s", region, res.body)
 			}
-			// Only a call over a connection of before may fail otherwise, since the server may have got it.
+			// The only other acceptable failure is a call on an already open connection, which the server may have
+			// received.
 			if res.StatusCode != http.StatusNotFound && !strings.Contains(res.body, "may have carried out") {
-				t.Fatalf("%s: the client stays with a server that is gone: %s %s", region, res.Status, res.body)
+				t.Fatalf("%s: response after the instance stopped = %s %s, want 404 so that the client starts a new session",
+					region, res.Status, res.body)
 			}
 			return res.StatusCode == http.StatusNotFound
 		})
 		if n := servers["a"].calls.Load() + servers["b"].calls.Load(); n != 17 {
-			t.Errorf("%s: the servers got %d calls", region, n)
+			t.Errorf("%s: the servers received %d calls, want 17", region, n)
 		}
 	}
 }
 
-// The client never completes its body, so an answer cannot have waited for it.
-func TestMCPRefusesLongBodiesAtOnce(t *testing.T) {
+// The client never completes its body, so a response proves that the proxy did not wait for it.
+func TestMCPRejectsOversizedBodiesWithoutReadingThem(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{
-		routes: strings.ReplaceAll(mcpRoutes, "UPSTREAMS", "{url: http://APP}") + "body_timeout: 1s\n"}) // of open
+		// The timeout applies to the last route, "open".
+		routes: strings.ReplaceAll(mcpRoutes, "UPSTREAMS", "{url: http://APP}") + "body_timeout: 1s\n"})
 	token, _ := mesh.signInAs("okta/eng")
 	signedIn := "Authorization: Bearer " + token.Value + "\r\n"
 	chunks := func(n int) string {
 		return fmt.Sprintf("Transfer-Encoding: chunked\r\n\r\n%x\r\n%s\r\n", n, strings.Repeat(" ", n))
 	}
+
 	for _, c := range []struct {
 		host, rest string
 		want       int
@@ -373,20 +404,23 @@ func TestMCPRefusesLongBodiesAtOnce(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer conn.Close()
+
 		fmt.Fprint(conn, "POST /mcp HTTP/1.1\r\nHost: "+c.host+".example.com\r\nContent-Type: application/json\r\n"+c.rest)
 		res, err := http.ReadResponse(bufio.NewReader(conn), nil)
 		if err != nil {
 			t.Fatal(err)
 		}
 		if res.Body.Close(); res.StatusCode != c.want || !res.Close {
-			t.Errorf("%s, %.40q: %s, want %d", c.host, strings.TrimPrefix(c.rest, signedIn), res.Status, c.want)
+			t.Errorf("host %s, request ending in %.40q: status = %s, want %d with Connection: close",
+				c.host, strings.TrimPrefix(c.rest, signedIn), res.Status, c.want)
 		}
 	}
 }
 
-// BenchmarkMCP compares a call of 1 KB with the same bytes as a plain POST, like BenchmarkProxied. The ratios
-// leave out the time of client and server, and must be at most 1.3. In a session, the node also decrypts its
-// id and reads the answer, and that ratio misses the budget.
+// BenchmarkMCP compares a 1 KB tool call with the same bytes sent as a plain POST, using the method of
+// BenchmarkProxied. The ratios exclude the time of the client and the server, and their budget is 1.3.
+// Within an MCP session, the node also decrypts the session ID and reads the response, and that ratio
+// exceeds the budget.
 func BenchmarkMCP(b *testing.B) {
 	result := fmt.Sprintf("%-64s", `{"jsonrpc":"2.0","id":7,"result":{"content":[]}}`)
 	mesh := newTestMesh(b, options{plain: true,
@@ -398,23 +432,26 @@ func BenchmarkMCP(b *testing.B) {
 			}
 			_, _ = io.WriteString(w, result)
 		})})
+
 	token, _ := mesh.signInAs("okta/eng", "okta/finance")
 	id := mesh.do(mesh.callMCP(token, rpc("initialize", "{}"))).Header.Get("Mcp-Session-Id")
 	body := rpc("tools/call", `{"name":"search","arguments":{"query":"`+strings.Repeat("some words ", 54)+`","filters":[`+
 		strings.Repeat(`{"field":"year","is":2026},`, 12)+`{}]}}`)
 	const call = "tools.example.com\r\nAccept: application/json, text/event-stream"
 	const plain = "billing.example.com\r\nAccept: application/json"
-	sides := map[string]*side{}
+
+	sides := map[string]*benchClient{}
 	for name, head := range map[string]string{"direct": plain, "post": plain, "call": call,
 		"session": call + "\r\nMcp-Session-Id: " + id} {
 		server := mesh.server
 		if name == "direct" {
 			server = mesh.app
 		}
-		sides[name] = dialSide(b, server.Listener.Addr().String(), connections, "")
+		sides[name] = dialBenchClient(b, server.Listener.Addr().String(), connections, "")
 		sides[name].request = fmt.Appendf(nil, "POST /x HTTP/1.1\r\nHost: %s\r\nAuthorization: Bearer %s\r\n"+
 			"Content-Type: application/json\r\nContent-Length: %d\r\n\r\n%s", head, token.Value, len(body), body)
 	}
+
 	median := takeTurns(b, sides, "direct", "post", "call", "session")
 	for name := range sides {
 		b.ReportMetric(median(name), name+"-cpu-µs")

@@ -26,12 +26,13 @@ allow:
 deny: [{groups: [okta/temps], tools: ["resources/*"]}]
 `
 
-// appsServer lists its tools in two parts, the second as an event stream. Each tool has a page.
+// appsServer is a fake MCP Apps server. It lists its tools in two pages, the second as an event stream.
+// Each tool has a UI resource.
 type appsServer struct {
 	lists, reads atomic.Int64
 	listFails    atomic.Bool
 	listLoops    atomic.Bool
-	restarted    atomic.Bool // it knows no session
+	restarted    atomic.Bool // if set, the server has forgotten all sessions and responds with 404
 }
 
 func (s *appsServer) ServeHTTP(w http.ResponseWriter, r *http.Request) {
@@ -81,8 +82,9 @@ func (mesh *testMesh) readResource(token *http.Cookie, uri string, headers ...st
 		append(headers, "Mcp-Method: resources/read", "Mcp-Name: "+uri)...))
 }
 
-// No client lists the tools first: it may have got the list from another proxy, or before a restart.
-func TestMCPAppPageFollowsItsTool(t *testing.T) {
+// The clients do not list the tools first, because a real client may have got the list from another proxy,
+// or before a restart.
+func TestMCPAppResourceIsAuthorizedAsItsTool(t *testing.T) {
 	t.Parallel()
 	for _, region := range []string{"eu-west", "us-east"} {
 		mesh, server := startApps(t, region)
@@ -107,20 +109,22 @@ func TestMCPAppPageFollowsItsTool(t *testing.T) {
 			}
 			if res.StatusCode != http.StatusOK || !strings.Contains(res.body, want) ||
 				server.reads.Load()-before != reads {
-				t.Errorf("%s, %+v: %s %s", region, c, res.Status, res.body)
+				t.Errorf("%s, case %+v: response = %s %s, want 200 with %s, and %v reads at the server",
+					region, c, res.Status, res.body, want, reads)
 			}
 
 			records := mesh.decisionsOf(res)
 			if len(records) == 0 || slices.ContainsFunc(records, func(r audit.Record) bool {
 				return r.Decision != decision || r.Detail["tool"] != c.decidedAs || r.Detail["resource"] != c.uri
 			}) {
-				t.Errorf("%s, %+v: records %+v", region, c, records)
+				t.Errorf("%s, case %+v: decision records = %+v, want the case's tool and resource, allowed unless the case has a refusal",
+					region, c, records)
 			}
 		}
 	}
 }
 
-func TestMCPAppPageInSession(t *testing.T) {
+func TestMCPAppResourceIsReadWithinSession(t *testing.T) {
 	t.Parallel()
 	mesh, server := startApps(t, "us-east")
 	eng, _ := mesh.signInAs("okta/eng")
@@ -128,28 +132,29 @@ func TestMCPAppPageInSession(t *testing.T) {
 
 	res := mesh.readResource(eng, "ui://shared", "Mcp-Session-Id: "+session)
 	if session == "" || !strings.Contains(res.body, "content of ui://shared") {
-		t.Errorf("session %q: %s %s", session, res.Status, res.body)
+		t.Errorf("read in the session %q = %s %s, want the content of ui://shared", session, res.Status, res.body)
 	}
 
 	server.restarted.Store(true)
 	res = mesh.readResource(eng, "ui://shared", "Mcp-Session-Id: "+session)
 	if res.StatusCode != http.StatusNotFound {
-		t.Errorf("after the server has lost the session: %s %s", res.Status, res.body)
+		t.Errorf("read after the server lost the session = %s %s, want 404", res.Status, res.body)
 	}
 }
 
-func TestMCPAppPageLookupNeedsTheCallersSession(t *testing.T) {
+func TestMCPAppToolLookupRequiresCallersOwnSession(t *testing.T) {
 	t.Parallel()
 	mesh, server := startApps(t, "us-east")
 	eng, _ := mesh.signInAs("okta/eng")
 
-	res := mesh.readResource(eng, "ui://search", "Mcp-Session-Id: 1") // the server's own id
+	res := mesh.readResource(eng, "ui://search", "Mcp-Session-Id: 1") // the server's raw session ID, not one issued by the mesh
 	if res.StatusCode != http.StatusNotFound || server.lists.Load()+server.reads.Load() > 0 {
-		t.Errorf("%s %s, and the server got %d lists", res.Status, res.body, server.lists.Load())
+		t.Errorf("response = %s %s after %d tools/list calls at the server, want 404 and no calls",
+			res.Status, res.body, server.lists.Load())
 	}
 }
 
-func TestMCPAppPageLookupCountsAgainstRate(t *testing.T) {
+func TestMCPAppToolLookupCountsAgainstRateLimit(t *testing.T) {
 	t.Parallel()
 	server := &appsServer{}
 	routes := strings.Replace(appsRoute, "REGION", "eu-west", 1) + "rate: 4/h\n"
@@ -161,42 +166,44 @@ func TestMCPAppPageLookupCountsAgainstRate(t *testing.T) {
 		last = mesh.readResource(eng, "ui://search")
 	}
 	if server.lists.Load() != 2 || server.reads.Load() != 2 {
-		t.Errorf("the server got %d lists and %d reads", server.lists.Load(), server.reads.Load())
+		t.Errorf("the server received %d tools/list calls and %d reads, want 2 of each",
+			server.lists.Load(), server.reads.Load())
 	}
 	if last.StatusCode != http.StatusTooManyRequests || last.Header.Get("Retry-After") == "" {
-		t.Errorf("beyond the rate: %s %s", last.Status, last.body)
+		t.Errorf("response over the rate limit = %s %s, want 429 with Retry-After", last.Status, last.body)
 	}
 }
 
-func TestMCPAppPageLookup(t *testing.T) {
+func TestMCPAppToolLookupIsAuditedAndFailsClosed(t *testing.T) {
 	t.Parallel()
 	mesh, server := startApps(t, "eu-west")
 	for _, groups := range []string{"okta/sre", "okta/sales", "okta/eng okta/temps"} {
 		token, _ := mesh.signInAs(strings.Fields(groups)...)
 		mesh.readResource(token, "ui://search")
 		if server.lists.Load() != 0 {
-			t.Fatalf("%s: the proxy lists the tools, although the rules alone decide", groups)
+			t.Fatalf("groups %s: the proxy listed the tools, want no lookup when the rules alone decide", groups)
 		}
 	}
 
 	eng, _ := mesh.signInAs("okta/eng")
 	id := mesh.readResource(eng, "ui://search").Header.Get("X-Request-Id")
-	if !slices.ContainsFunc(mesh.kind(audit.KindDecision, 1), func(r audit.Record) bool {
+	if !slices.ContainsFunc(mesh.awaitRecords(audit.KindDecision, 1), func(r audit.Record) bool {
 		return r.Detail["for_request"] == id && r.Detail["mcp_method"] == "tools/list" && r.Actor.Subject != ""
 	}) {
-		t.Error("the lookup has no record")
+		t.Error("the tools/list lookup has no decision record, want one that names the user and the original request")
 	}
 
 	reads := server.reads.Load()
 	server.listLoops.Store(true)
 	if res := mesh.readResource(eng, "ui://shared"); !strings.Contains(res.body, "more than 16 pages") {
-		t.Errorf("an endless list: %s", res.body)
+		t.Errorf("response with an endless tool list = %s, want \"more than 16 pages\"", res.body)
 	}
+
 	server.listFails.Store(true)
 	if res := mesh.readResource(eng, "ui://search"); !strings.Contains(res.body, "got status 500") {
-		t.Errorf("a list that fails: %s", res.body)
+		t.Errorf("response with a failing tool list = %s, want \"got status 500\"", res.body)
 	}
 	if server.reads.Load() != reads {
-		t.Error("the server got a read whose tool is not known")
+		t.Error("the server received a read although the lookup failed, want none")
 	}
 }

@@ -10,7 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 )
 
-func TestMCPRuleBreaksNoClient(t *testing.T) {
+func TestMCPToolRuleKeepsClientHandshakeAndListsWorking(t *testing.T) {
 	t.Parallel()
 	const all = `{"logging":{},"tools":{},"completions":{},"resources":{"subscribe":true},"prompts":{}}`
 	routes := strings.NewReplacer("UPSTREAMS", "{url: http://APP}", "{groups: [okta/sre]}]",
@@ -23,6 +23,7 @@ func TestMCPRuleBreaksNoClient(t *testing.T) {
 		}
 		_, _ = io.WriteString(w, `{"jsonrpc":"2.0","id":7,"result":`+result+`}`)
 	})})
+
 	const few = `"capabilities":{"tools":{},"resources":{"subscribe":false},"prompts":{}}`
 	for _, c := range []struct{ groups, method, want string }{
 		{"okta/sre", "initialize", all},
@@ -46,31 +47,35 @@ func TestMCPRuleBreaksNoClient(t *testing.T) {
 		token, _ := mesh.signInAs(strings.Fields(c.groups)...)
 		res := mesh.do(mesh.callMCP(token, rpc(c.method, "{}")))
 		if res.StatusCode != http.StatusOK || !strings.Contains(res.body, c.want) {
-			t.Errorf("%s, %s: %s %s, want %s", c.groups, c.method, res.Status, res.body, c.want)
+			t.Errorf("groups %s, method %s: response = %s %s, want 200 with %s",
+				c.groups, c.method, res.Status, res.body, c.want)
 		}
 		if c.want != `"code":403` {
 			continue
 		}
 		if r := mesh.decisionsOf(res); len(r) != 1 || r[0].Detail["tool"] != c.method {
-			t.Errorf("%s, %s: records %+v", c.groups, c.method, r)
+			t.Errorf("groups %s, method %s: decision records = %+v, want one with the method as its tool",
+				c.groups, c.method, r)
 		}
 	}
 }
 
-func TestMCPRecordsNameTheObjectAndAFailure(t *testing.T) {
+func TestMCPRecordsNameResourceAndToolError(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: strings.ReplaceAll(mcpRoutes, "UPSTREAMS", "{url: http://APP}"),
 		app: http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 			_, _ = io.WriteString(w, `{"jsonrpc":"2.0","id":7,"result":{"isError":true}}`)
 		})})
 	token, _ := mesh.signInAs("okta/sre")
+
 	res := mesh.do(mesh.callMCP(token, rpc("tools/call", `{"name":"search"}`)))
 	mesh.eventually("a record says that the tool has failed", func() bool {
-		return slices.ContainsFunc(append(mesh.kind(audit.KindOutcome, 0), mesh.decisionsOf(res)...),
+		return slices.ContainsFunc(append(mesh.awaitRecords(audit.KindOutcome, 0), mesh.decisionsOf(res)...),
 			func(r audit.Record) bool { return r.Reason == "the tool has reported an error" })
 	})
+
 	res = mesh.do(mesh.callMCP(token, rpc("resources/read", `{"uri":"file:///payroll"}`)))
 	if r := mesh.decisionsOf(res); len(r) != 1 || r[0].Detail["resource"] != "file:///payroll" {
-		t.Errorf("records: %+v", r)
+		t.Errorf("decision records = %+v, want one with the resource file:///payroll", r)
 	}
 }

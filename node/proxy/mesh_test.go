@@ -47,7 +47,7 @@ name: okta
 oidc: {issuer: https://okta.example.com, client_id: iapmesh}
 `
 
-// routesYAML: APP is the application's address.
+// routesYAML holds the default routes. The placeholder APP is replaced with the application's address.
 const routesYAML = `---
 kind: Route
 name: billing
@@ -74,22 +74,22 @@ api: true
 allow: [{groups: [okta/finance]}]
 `
 
-// testMesh is a mesh's state that tests change, one proxy of it ("eu") with a real spool, and the application
-// behind it.
+// testMesh is a fixture with a mesh state that tests can change, one proxy ("eu") with a real audit spool,
+// and the application behind the proxy.
 type testMesh struct {
 	t        testing.TB
 	now      time.Time
 	at       revision.Revision
 	records  keyring.Contents
-	requests []store.Entry // for temporary groups
+	requests []store.Entry // access requests for temporary groups
 	config   *resource.Configuration
 	views    *views
 	keys     *session.Keys
-	secret   []byte // PKCS #8 of the assertion key
+	secret   []byte // the assertion signing key, in PKCS #8 form
 	live     *session.Live
 	spool    *spool.Spool
 	auditLog *auditLog
-	signIn   *signIn
+	signIn   *fakeSignIn
 	refused  *refusals
 	age      func() (time.Duration, bool)
 	app      *httptest.Server
@@ -99,36 +99,37 @@ type testMesh struct {
 }
 
 type options struct {
-	routes  string       // default routesYAML; settingsYAML goes before it
-	app     http.Handler // default echo
-	spool   proxy.Spool  // default a real one
-	files   func(string, int) (spool.File, error)
-	age     func() (time.Duration, bool)
-	trusted string
-	asking  string // Settings.ingresses
-	http2   bool
-	plain   bool          // no audit log is kept: for benchmarks
-	wait    time.Duration // default patience
-	tracer  *tracing.Tracer
-	now     func() time.Time // of the proxy alone
-	tokens  []proxy.KubernetesToken
+	routes    string       // defaults to routesYAML; settingsYAML is prepended
+	app       http.Handler // defaults to the echo application
+	spool     proxy.Spool  // defaults to a real spool
+	files     func(string, int) (spool.File, error)
+	age       func() (time.Duration, bool)
+	trusted   string
+	ingresses string // addresses that may send forward-auth requests (Settings.ingresses)
+	http2     bool
+	plain     bool          // keeps no in-memory copy of audit records; for benchmarks
+	wait      time.Duration // how long the proxy waits for an audit record; defaults to patience
+	tracer    *tracing.Tracer
+	now       func() time.Time // the clock of the proxy only
+	tokens    []proxy.KubernetesToken
 }
 
-// patience is how long a test waits for what must come, and has the proxy wait for its disk and its
-// application: a busy machine may stop for a while.
+// patience is the timeout for anything that a test expects to happen, and for the proxy's waits on its disk
+// and application. It is long because a busy machine may stall for a while.
 const patience = 2 * time.Minute
 
 func newTestMesh(t testing.TB, o options) *testMesh {
 	t.Helper()
 	mesh := &testMesh{
 		t: t, now: time.Now(), at: revision.Revision{Epoch: 1, Index: 10}, age: o.age,
-		views: &views{changed: make(chan struct{})}, signIn: &signIn{}, refused: &refusals{},
+		views: &views{changed: make(chan struct{})}, signIn: &fakeSignIn{}, refused: &refusals{},
 		records: keyring.Contents{
 			Nodes: map[string]*keyring.Node{}, SigningKeys: map[string]*keyring.SigningKey{},
 			Revocations: map[keyring.RevocationKind]map[string]*keyring.Revocation{keyring.RevokeSession: {},
 				keyring.RevokeSubject: {}},
 		},
 	}
+
 	if o.app == nil {
 		o.app = app.NewEcho(app.Config{})
 	}
@@ -143,17 +144,19 @@ func newTestMesh(t testing.TB, o options) *testMesh {
 	if mesh.age == nil {
 		mesh.age = func() (time.Duration, bool) { return 10 * time.Millisecond, true }
 	}
+
 	settings := settingsYAML
 	if o.trusted != "" {
 		settings = strings.Replace(settings, "sign_in_host", "trusted_proxies: ["+o.trusted+"]\nsign_in_host", 1)
 	}
-	if o.asking != "" {
-		settings = strings.Replace(settings, "sign_in_host", "ingresses: ["+o.asking+"]\nsign_in_host", 1)
+	if o.ingresses != "" {
+		settings = strings.Replace(settings, "sign_in_host", "ingresses: ["+o.ingresses+"]\nsign_in_host", 1)
 	}
+
 	mesh.live = session.NewLive(session.LiveConfig{Node: "eu", Redecide: 50 * time.Millisecond})
 	mesh.apply(settings + o.routes)
 	mesh.join()
-	mesh.assertionKey()
+	mesh.addAssertionKey()
 	if o.spool == nil {
 		mesh.spool = mesh.runSpool(o.files)
 		mesh.auditLog = &auditLog{Spool: mesh.spool, plain: o.plain}
@@ -161,6 +164,7 @@ func newTestMesh(t testing.TB, o options) *testMesh {
 		t.Cleanup(func() { mesh.auditLog.checkCauses(t) })
 	}
 	mesh.run(mesh.live.Run)
+
 	var err error
 	mesh.cfg = proxy.Config{
 		Node: "eu", Region: "eu-west", Views: mesh.views, Age: func() (time.Duration, bool) { return mesh.age() },
@@ -171,6 +175,7 @@ func newTestMesh(t testing.TB, o options) *testMesh {
 	if mesh.proxy, err = proxy.New(mesh.cfg); err != nil {
 		t.Fatal(err)
 	}
+
 	mesh.server = httptest.NewUnstartedServer(mesh.proxy)
 	mesh.server.Config.DisableGeneralOptionsHandler = true // as Run does
 	if o.http2 {
@@ -186,8 +191,9 @@ func newTestMesh(t testing.TB, o options) *testMesh {
 	return mesh
 }
 
-// connect opens the connection that the test's requests share. A server gives up on one whose first frame
-// takes two seconds, which a busy machine may let pass: a request of the test's would end with it.
+// connect opens the HTTP/2 connection that the test's requests share, retrying if necessary. The server
+// closes a connection whose first frame takes two seconds, which can happen on a busy machine and would
+// fail one of the test's requests.
 func (mesh *testMesh) connect() {
 	mesh.t.Helper()
 	var err error
@@ -202,7 +208,7 @@ func (mesh *testMesh) connect() {
 	mesh.t.Fatal(err)
 }
 
-// run runs f until the test is over.
+// run runs f in the background until the test ends.
 func (mesh *testMesh) run(f func(context.Context) error) {
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan error, 1)
@@ -210,7 +216,7 @@ func (mesh *testMesh) run(f func(context.Context) error) {
 	mesh.t.Cleanup(func() {
 		cancel()
 		if err := <-done; err != nil {
-			mesh.t.Logf("run: %v", err)
+			mesh.t.Logf("a background task returned an error: %v", err)
 		}
 	})
 }
@@ -228,7 +234,7 @@ func (mesh *testMesh) runSpool(files func(string, int) (spool.File, error)) *spo
 	return s
 }
 
-// commit changes the records in a copy, and publishes the next view.
+// commit applies change to a copy of the keyring contents and publishes the result as the next view.
 func (mesh *testMesh) commit(change func(c *keyring.Contents)) *state.View {
 	v := mesh.next(change)
 	mesh.publish(v)
@@ -245,9 +251,10 @@ func (mesh *testMesh) next(change func(c *keyring.Contents)) *state.View {
 	}
 	change(&c)
 	mesh.records = c
+
 	v := &state.View{Revision: mesh.at}
 	if len(mesh.requests) > 0 {
-		v, _ = state.Build(mesh.requests, mesh.at) // what it cannot read, it leaves out
+		v, _ = state.Build(mesh.requests, mesh.at) // Build skips entries that it cannot decode
 	}
 	v.Keyring, v.Config = keyring.NewSnapshot(mesh.at, c), mesh.config
 	return v
@@ -262,7 +269,7 @@ func (mesh *testMesh) apply(yaml string) *state.View {
 	mesh.t.Helper()
 	address := mesh.app.Listener.Addr().String()
 	_, port, _ := strings.Cut(address, ":")
-	docs, err := resource.Parse("mesh.yaml", // with the colons, these are in no random key
+	docs, err := resource.Parse("mesh.yaml", // the colons keep the placeholders from matching inside random keys
 		[]byte(strings.NewReplacer("://APP", "://"+address, ":PORT", ":"+port).Replace(yaml)))
 	if err != nil {
 		mesh.t.Fatal(err)
@@ -280,6 +287,7 @@ func (mesh *testMesh) join() {
 	if err != nil {
 		mesh.t.Fatal(err)
 	}
+
 	node := &keyring.Node{
 		ID: "eu", Name: "eu", Region: "eu-west", Roles: []keyring.Role{keyring.RoleProxy}, PublicKey: public,
 		ProvisioningKey: "key-of-eu", State: keyring.NodeActive,
@@ -288,11 +296,13 @@ func (mesh *testMesh) join() {
 	if err != nil {
 		mesh.t.Fatal(err)
 	}
+
 	mesh.commit(func(c *keyring.Contents) {
 		c.Nodes["eu"] = node
 		record.Revision = mesh.at
 		c.SigningKeys[record.KID] = &record
 	})
+
 	if mesh.keys, err = session.OpenKeys(session.KeysConfig{Node: "eu", Dir: mesh.t.TempDir(),
 		Sealer: sealer{}}); err != nil {
 		mesh.t.Fatal(err)
@@ -302,7 +312,7 @@ func (mesh *testMesh) join() {
 	}
 }
 
-func (mesh *testMesh) assertionKey() {
+func (mesh *testMesh) addAssertionKey() {
 	mesh.t.Helper()
 	private, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
@@ -315,6 +325,7 @@ func (mesh *testMesh) assertionKey() {
 	if mesh.secret, err = x509.MarshalPKCS8PrivateKey(private); err != nil {
 		mesh.t.Fatal(err)
 	}
+
 	mesh.commit(func(c *keyring.Contents) {
 		c.SigningKeys["a1"] = &keyring.SigningKey{
 			KID: "a1", Kind: keyring.SigningAssertion, Region: "eu-west", PublicKey: public,
@@ -325,7 +336,7 @@ func (mesh *testMesh) assertionKey() {
 
 // Open implements assertion.Secrets.
 func (mesh *testMesh) Open(s *keyring.Snapshot, group, name string) ([]byte, error) {
-	if name == keyring.SecretAffinity { // other proxies must not need it
+	if name == keyring.SecretAffinity { // a different secret per group, so that no proxy can depend on another's
 		return []byte(group), nil
 	}
 	secret := s.Secrets[group+"/"+name]
@@ -362,7 +373,7 @@ func (mesh *testMesh) revoke(sid string) {
 	})
 }
 
-// request makes one to the proxy; edit may change it.
+// request returns a request to the proxy, without sending it. The target is used verbatim.
 func (mesh *testMesh) request(method, host, target string, cookie *http.Cookie) *http.Request {
 	mesh.t.Helper()
 	r, err := http.NewRequestWithContext(mesh.t.Context(), method, mesh.server.URL, nil)
@@ -400,20 +411,21 @@ func (mesh *testMesh) get(host, target string, cookie *http.Cookie) response {
 	return mesh.do(mesh.request(http.MethodGet, host, target, cookie))
 }
 
-// echo is what the application saw.
+// echo decodes the echo application's response, which describes the request that the application received.
 func (r response) echo(t testing.TB) app.Echo {
 	t.Helper()
 	var e app.Echo
 	if err := json.Unmarshal([]byte(r.body), &e); err != nil || r.StatusCode != http.StatusOK {
-		t.Fatalf("%d %s: %v", r.StatusCode, r.body, err)
+		t.Fatalf("response = %d %s (decode error %v), want 200 with the echo application's JSON", r.StatusCode, r.body, err)
 	}
 	return e
 }
 
 func (r response) code() string { return r.Header.Get("X-Iapmesh-Response") }
 
-// kind returns the records of a kind, once there are n. That of a short request is a decision and an outcome.
-func (mesh *testMesh) kind(kind audit.Kind, n int) []audit.Record {
+// awaitRecords waits until there are at least n audit records of the given kind, and returns all of them.
+// The single record of a short request counts as both a decision and an outcome.
+func (mesh *testMesh) awaitRecords(kind audit.Kind, n int) []audit.Record {
 	mesh.t.Helper()
 	var found []audit.Record
 	mesh.eventually(fmt.Sprintf("%d records of kind %s", n, kind), func() bool {

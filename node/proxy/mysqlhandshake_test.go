@@ -26,7 +26,8 @@ upstreams: [{url: "mysql://127.0.0.1:TCP", region: eu-west, plaintext: true}]
 mysql: {accounts: {reader: db-reader}}
 `
 
-// newMySQLMesh runs the real gateway. Its clock is ahead by the given number of nanoseconds.
+// newMySQLMesh returns a mesh that runs the real MySQL gateway. The proxy's clock is ahead by the number of
+// nanoseconds in ahead.
 func newMySQLMesh(t *testing.T, ahead *atomic.Int64, server func(net.Conn)) tcpMesh {
 	t.Helper()
 	now := func() time.Time { return time.Now().Add(time.Duration(ahead.Load())) }
@@ -46,7 +47,7 @@ func (mesh tcpMesh) openMySQL() *websocket.Conn {
 	return ws
 }
 
-func TestLostUserAbortsNoMySQLHandshake(t *testing.T) {
+func TestClientDisconnectDoesNotAbortMySQLHandshake(t *testing.T) {
 	t.Parallel()
 	for name, leave := range map[string]func(tcpMesh){
 		"before the greeting": func(mesh tcpMesh) { _ = mesh.openMySQL().CloseNow() },
@@ -74,12 +75,13 @@ func TestLostUserAbortsNoMySQLHandshake(t *testing.T) {
 		}))
 
 		if err := <-answered; err != nil {
-			t.Errorf("%s: the server gets no login: %v", name, err)
+			t.Errorf("the client left %s: the server got error %v, want a login packet that completes the handshake",
+				name, err)
 		}
 	}
 }
 
-func TestMySQLThatBlocksTheProxyIsFailing(t *testing.T) {
+func TestMySQLHostBlockedErrorMarksUpstreamFailing(t *testing.T) {
 	t.Parallel()
 	var ahead atomic.Int64
 	mesh := newMySQLMesh(t, &ahead, func(c net.Conn) {
@@ -89,11 +91,12 @@ func TestMySQLThatBlocksTheProxyIsFailing(t *testing.T) {
 	mesh.run(mesh.proxy.RunLogins)
 
 	readTunnel(t, mesh.openMySQL(), "")
-	mesh.eventually("a warning", func() bool { return len(mesh.proxy.LoginWarnings()) == 1 })
+	mesh.eventually("the proxy reports one login warning", func() bool { return len(mesh.proxy.LoginWarnings()) == 1 })
 	ahead.Store(int64(15 * time.Second))
 
 	mesh.awaitFailing("db", "Host is blocked")
-	if !strings.Contains(mesh.proxy.LoginWarnings()[0].Text, "blocked") || slices.Contains(answering(mesh.proxy), "db") {
-		t.Errorf("warnings: %v; answering: %v", mesh.proxy.LoginWarnings(), answering(mesh.proxy))
+	if !strings.Contains(mesh.proxy.LoginWarnings()[0].Text, "blocked") || slices.Contains(healthyRoutes(mesh.proxy), "db") {
+		t.Errorf("login warnings = %v and healthy routes = %v, want a warning with \"blocked\" and db not healthy",
+			mesh.proxy.LoginWarnings(), healthyRoutes(mesh.proxy))
 	}
 }

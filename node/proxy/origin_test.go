@@ -10,7 +10,8 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 )
 
-// Each route is one setting of cross_origin; all trust pages of shop.example.com.
+// Each route has a different cross_origin setting. The placeholder TRUSTED is replaced with
+// trusted_origins, which includes shop.example.com.
 const originsYAML = `---
 kind: Route
 name: usual
@@ -38,17 +39,18 @@ allow: [{groups: [okta/finance]}]
 cross_origin: allow
 `
 
-func TestPagesOfOtherOriginsSendNothingWithTheUsersIdentity(t *testing.T) {
+func TestCrossOriginSettingControlsCredentialedRequests(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: strings.ReplaceAll(originsYAML, "TRUSTED",
 		"trusted_origins: [https://shop.example.com, 'https://*.partner.example']")})
 	cookie := mesh.ana()
+
 	const ok, no = http.StatusOK, http.StatusForbidden
 	const own, evil, sibling, shop = "https://HOST", "https://evil.example", "https://other.example.com",
 		"https://shop.example.com"
 	for name, tc := range map[string]struct {
-		method, headers      string // HOST is the route's
-		usual, strict, socks int    // by the usual route, by the strict one, and for a WebSocket at both
+		method, headers          string // HOST is replaced with the route's host
+		usual, strict, webSocket int    // the expected status at the default route, at the strict route, and for a WebSocket at either
 	}{
 		"a program":                    {"POST", "", ok, ok, ok},
 		"its own page":                 {"POST", "Origin: " + own + "\nSec-Fetch-Site: same-origin", ok, ok, ok},
@@ -97,7 +99,7 @@ func TestPagesOfOtherOriginsSendNothingWithTheUsersIdentity(t *testing.T) {
 				want          int
 			}{
 				{"usual", "", tc.usual}, {"strict", "", tc.strict}, {"any", "", ok},
-				{"usual", "websocket", tc.socks}, {"strict", "WebSocket", tc.socks}, {"any", "websocket", ok},
+				{"usual", "websocket", tc.webSocket}, {"strict", "WebSocket", tc.webSocket}, {"any", "websocket", ok},
 			} {
 				host := at.host + ".example.com"
 				r := mesh.request(tc.method, host, "/", cookie)
@@ -111,14 +113,15 @@ func TestPagesOfOtherOriginsSendNothingWithTheUsersIdentity(t *testing.T) {
 					r.Header.Set("Upgrade", at.upgrade)
 				}
 				if res := mesh.do(r); res.StatusCode != at.want || at.want == no && res.code() != "cross_origin" {
-					t.Errorf("%s %s: %d %s, want %d", host, at.upgrade, res.StatusCode, res.code(), at.want)
+					t.Errorf("host %s, upgrade %q: response = %d %s, want status %d, with the code \"cross_origin\" if 403",
+						host, at.upgrade, res.StatusCode, res.code(), at.want)
 				}
 			}
 		})
 	}
 }
 
-func TestAWebSocketOfAnotherSiteIsRefusedAndRecorded(t *testing.T) {
+func TestCrossSiteWebSocketIsRefusedAndAudited(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
 	dial := func(origin string) (*http.Response, error) {
@@ -130,14 +133,16 @@ func TestAWebSocketOfAnotherSiteIsRefusedAndRecorded(t *testing.T) {
 		}
 		return res, err
 	}
+
 	if res, err := dial("https://evil.example"); err == nil || res == nil ||
 		res.StatusCode != http.StatusForbidden {
-		t.Fatalf("%v, %v", res, err)
+		t.Fatalf("cross-site WebSocket: got response %v and error %v, want 403", res, err)
 	}
-	if last := mesh.kind(audit.KindDecision, 1)[0]; last.Decision != audit.Deny ||
+
+	if last := mesh.awaitRecords(audit.KindDecision, 1)[0]; last.Decision != audit.Deny ||
 		last.Reason != `sent by a page of another origin: "https://evil.example"` ||
 		last.Actor.Subject != "okta/00u1" {
-		t.Errorf("recorded %+v", last)
+		t.Errorf("decision record = %+v, want a deny for okta/00u1 that names the foreign origin", last)
 	}
 }
 
@@ -152,10 +157,11 @@ cross_origin: refuse
 cors: {origins: [https://app.example.com, 'https://*.partner.example']}
 `
 
-// Browsers send no cookies with a preflight request, and tell a script nothing of answers that it may not read.
-func TestScriptsOfNamedOriginsCallARoute(t *testing.T) {
+// Browsers send no cookies with a preflight request, and hide a response from scripts unless it has CORS
+// headers. So preflights need no session, and refusals need the headers too.
+func TestCORSAllowsOnlyListedOrigins(t *testing.T) {
 	t.Parallel()
-	mesh := newTestMesh(t, options{routes: corsYAML, asking: "10.0.0.0/8"})
+	mesh := newTestMesh(t, options{routes: corsYAML, ingresses: "10.0.0.0/8"})
 	staff, _ := mesh.signInAs("okta/staff")
 	send := func(mesh *testMesh, method, origin string, cookie *http.Cookie) response {
 		r := mesh.request(method, "api.example.com", "/invoices/7", cookie)
@@ -167,6 +173,7 @@ func TestScriptsOfNamedOriginsCallARoute(t *testing.T) {
 		}
 		return mesh.do(r)
 	}
+
 	const app, partner, evil = "https://app.example.com", "https://a.partner.example", "https://evil.example"
 	for name, tc := range map[string]struct {
 		method, origin string
@@ -192,25 +199,28 @@ func TestScriptsOfNamedOriginsCallARoute(t *testing.T) {
 			}
 			if res.StatusCode != tc.status || res.Header.Get("Access-Control-Allow-Origin") != want ||
 				(res.Header.Get("Access-Control-Allow-Credentials") == "true") != tc.shared || res.Header.Get("Vary") != "Origin" {
-				t.Errorf("%d %v", res.StatusCode, res.Header)
+				t.Errorf("response = %d %v, want status %v, Vary: Origin, and CORS headers for the origin = %v",
+					res.StatusCode, res.Header, tc.status, tc.shared)
 			}
 			if res.StatusCode == http.StatusNoContent && (res.Header.Get("Access-Control-Allow-Methods") != "PUT" ||
 				res.Header.Get("Access-Control-Allow-Headers") != "content-type,x-csrf-token") {
-				t.Errorf("%v", res.Header)
+				t.Errorf("preflight response headers = %v, want the requested method and headers allowed", res.Header)
 			}
 		})
 	}
-	// An application that knows CORS answers for itself.
+
+	// If the application sets its own Access-Control-Allow-Origin, the proxy keeps it.
 	own := newTestMesh(t, options{routes: corsYAML, app: http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		w.Header().Set("Access-Control-Allow-Origin", "https://only.example")
 	})})
 	if got := send(own, http.MethodPut, app, own.ana()).Header["Access-Control-Allow-Origin"]; len(got) != 1 || got[0] != "https://only.example" {
-		t.Errorf("%q", got)
+		t.Errorf("Access-Control-Allow-Origin = %q, want only the application's own https://only.example", got)
 	}
 }
 
-// Many applications allow all origins by default, which does not count for a call with cookies.
-func TestScriptsReadAnswersOfApplicationsThatKnowCORS(t *testing.T) {
+// Many applications allow all origins with "*" by default, which browsers do not accept for a request with
+// cookies.
+func TestCORSReplacesApplicationWildcardWithListedOrigin(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: corsYAML, app: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		w.Header()["Access-Control-Allow-Origin"] = r.Header["Allowed"]
@@ -218,6 +228,7 @@ func TestScriptsReadAnswersOfApplicationsThatKnowCORS(t *testing.T) {
 		w.Header().Set("Vary", "Accept, origin")
 		w.Header().Set("X-Total", "7")
 	})})
+
 	const app = "https://app.example.com"
 	for name, tc := range map[string]struct {
 		origin  string
@@ -234,11 +245,13 @@ func TestScriptsReadAnswersOfApplicationsThatKnowCORS(t *testing.T) {
 		if r.Header["Allowed"] = tc.allowed; tc.origin != "" {
 			r.Header.Set("Origin", tc.origin)
 		}
+
 		h, shared := mesh.do(r).Header, tc.want == app
 		if got := h["Access-Control-Allow-Origin"]; len(got) != 1 || got[0] != tc.want || len(h["Vary"]) != 1 ||
 			(h.Get("Access-Control-Allow-Credentials") == "true") != shared ||
 			strings.Contains(h.Get("Access-Control-Expose-Headers"), "X-Total") != shared {
-			t.Errorf("%s: %v", name, h)
+			t.Errorf("%s: response headers = %v, want Access-Control-Allow-Origin %q, one Vary, and credentials and X-Total exposed = %v",
+				name, h, tc.want, shared)
 		}
 	}
 }

@@ -16,7 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/proxy"
 )
 
-// smallMemory has room for about 20 waiting requests of one route.
+// smallMemory is enough for about 20 waiting requests on one route.
 const smallMemory, manyFiles = 1 << 20, 1 << 20
 
 func publicRoute(name, upstream, more string) string {
@@ -31,7 +31,8 @@ func warningTexts(p *proxy.Proxy) (text string) {
 	return text
 }
 
-// hangingServer accepts connections, sends a greeting, and then nothing.
+// hangingServer starts a server that accepts connections, sends the greeting, and then hangs. It returns
+// the address.
 func hangingServer(t *testing.T, greeting string) (address string) {
 	return "127.0.0.1:" + listenTCP(t, func(c net.Conn) {
 		c.Read(make([]byte, 1))
@@ -40,15 +41,17 @@ func hangingServer(t *testing.T, greeting string) (address string) {
 	})
 }
 
-// overload sends so many requests to a route at once, and waits until one is shed.
+// overload sends count concurrent requests to a route, and waits until one is shed.
 func (mesh *testMesh) overload(ctx context.Context, route string, count int, edit func(*http.Request)) {
 	mesh.t.Helper()
+
 	var shed atomic.Bool
 	for range count {
 		r := mesh.request(http.MethodGet, route+".example.com", "/", nil).WithContext(ctx)
 		if edit != nil {
 			edit(r)
 		}
+
 		go func() {
 			res, err := mesh.server.Client().Transport.RoundTrip(r)
 			if err != nil {
@@ -105,7 +108,7 @@ func TestHangingUpstreamsAreShed(t *testing.T) {
 	}
 }
 
-func TestSheddingIsReportedAndEnds(t *testing.T) {
+func TestLoadSheddingIsReportedAndRecovers(t *testing.T) {
 	t.Parallel()
 	var passed atomic.Int64
 	start, registry := time.Now(), prometheus.NewRegistry()
@@ -116,24 +119,26 @@ func TestSheddingIsReportedAndEnds(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	p.SetLimits(1<<30, 4) // sockets for one request on this route
+	p.SetLimits(1<<30, 4) // enough sockets for one request on this route
 	mesh.server.Config.Handler = p
 
 	ctx, leave := context.WithCancel(t.Context())
 	defer leave()
 	mesh.overload(ctx, "slow", 2, nil)
 
-	// The waiting request still counts after a change of the configuration.
+	// The waiting request still counts against the limit after a configuration change.
 	mesh.apply(settingsYAML + publicRoute("slow", "http://APP", ""))
 	if res := mesh.get("slow.example.com", "/", nil); res.code() != "overloaded" || !res.Close {
-		t.Errorf("%s, closes the connection: %v", res.body, res.Close)
+		t.Errorf("response while overloaded = %s with Connection: close = %v, want \"overloaded\" and a closed connection",
+			res.body, res.Close)
 	}
 	if got := warningTexts(p); !strings.HasPrefix(got, "slow: route slow is overloaded") {
-		t.Errorf("warnings: %q", got)
+		t.Errorf("warnings = %q, want \"route slow is overloaded\"", got)
 	}
-	if got := len(mesh.kind(audit.KindDecision, 1)); got != 1 {
-		t.Errorf("%d decisions, want none for the shed requests", got)
+	if got := len(mesh.awaitRecords(audit.KindDecision, 1)); got != 1 {
+		t.Errorf("%d decision records, want 1, and none for the shed requests", got)
 	}
+
 	var shed float64
 	families, _ := registry.Gather()
 	for _, f := range families {
@@ -142,14 +147,14 @@ func TestSheddingIsReportedAndEnds(t *testing.T) {
 		}
 	}
 	if shed != 2 {
-		t.Errorf("the metric counts %v requests, want 2", shed)
+		t.Errorf("iapmesh_requests_shed_total = %v, want 2", shed)
 	}
 
 	leave()
 	mesh.eventually("room", func() bool { return mesh.get("slow.example.com", "/", nil).StatusCode == http.StatusOK })
 	passed.Add(int64(time.Minute))
 	if got := warningTexts(p); got != "" {
-		t.Errorf("warnings a minute later: %q", got)
+		t.Errorf("warnings a minute later = %q, want none", got)
 	}
 }
 
@@ -163,23 +168,23 @@ func TestOpenStreamsAndTunnelsAreNotShed(t *testing.T) {
 	for i := range 10 {
 		res, err := mesh.server.Client().Do(mesh.request(http.MethodGet, "events.example.com", "/", nil))
 		if err != nil || res.StatusCode != http.StatusOK {
-			t.Fatalf("stream %d: %v, %v", i, res, err)
+			t.Fatalf("opening event stream %d: got response %v and error %v, want 200", i, res, err)
 		}
 		defer res.Body.Close()
 
 		ws, _, err := mesh.dial("db.example.com", mesh.port, mesh.ana())
 		if err != nil {
-			t.Fatalf("tunnel %d: %v", i, err)
+			t.Fatalf("opening tunnel %d: got error %v, want success", i, err)
 		}
 		defer ws.CloseNow()
 	}
 }
 
-func TestStreamsAreShedBeforeTheFilesRunOut(t *testing.T) {
+func TestStreamsAreShedBeforeFileDescriptorsRunOut(t *testing.T) {
 	t.Parallel()
 	events := hangingServer(t, "HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n\r\n")
 	mesh := newTestMesh(t, options{routes: routesYAML + publicRoute("events", "http://"+events, "")})
-	mesh.proxy.SetLimits(1<<30, 32) // 16 sockets, and two for each stream
+	mesh.proxy.SetLimits(1<<30, 32) // leaves 16 sockets, and each stream needs two
 	open := func() (io.Closer, string) {
 		res, err := mesh.server.Client().Do(mesh.request(http.MethodGet, "events.example.com", "/", nil))
 		if err != nil {
@@ -193,12 +198,12 @@ func TestStreamsAreShedBeforeTheFilesRunOut(t *testing.T) {
 	for i := range 7 {
 		stream, refusal := open()
 		if refusal != "" {
-			t.Fatalf("stream %d: %s", i, refusal)
+			t.Fatalf("stream %d was refused with the code %s, want the first 7 admitted", i, refusal)
 		}
 		last = stream
 	}
 	if _, refusal := open(); refusal != "overloaded" {
-		t.Errorf("the eighth stream: %q", refusal)
+		t.Errorf("response code of the eighth stream = %q, want \"overloaded\"", refusal)
 	}
 	mesh.get("billing.example.com", "/", mesh.ana()).echo(t)
 
@@ -219,7 +224,7 @@ func TestSheddingInAnotherRegionMarksNoProxyAsFailing(t *testing.T) {
 
 	mesh.passed.Add(int64(time.Minute))
 	if failing := mesh.near.FailingUpstreams(); len(failing) > 0 {
-		t.Errorf("failing: %v", failing)
+		t.Errorf("failing upstreams = %v, want none", failing)
 	}
 	mesh.get("prefix.example.com", "/outside/", nil).echo(t)
 }

@@ -10,7 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-func TestUsersSeeTheirClassAndDevice(t *testing.T) {
+func TestUserEndpointShowsACRAndDevice(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
 	view := mesh.apply(strings.Replace(settingsYAML, "name: mesh", "name: mesh\ndevice_url: https://device.example.com", 1) + `
@@ -27,18 +27,20 @@ ca: |
   zez3URpbmjuwMQIjDg==
   -----END CERTIFICATE-----
 `)
+
 	who := identity.Identity{Subject: "okta/00u1", ACR: []string{"phr"}, Device: &identity.Device{Authority: "laptops",
 		ID: "C02XK1", CA: view.Config.DeviceCAs[0].Fingerprint, Serial: "1f", Until: time.Now().Add(time.Hour)}}
 	token, _, err := session.NewMinter(mesh.keys, nil).Mint(view, session.Grant{Identity: who})
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	const want = `"acr":"phr","device":{"authority":"laptops","id":"C02XK1","serial":"1f"}`
 	res := mesh.get("auth.example.com", "/.iapmesh/user", &http.Cookie{Name: session.CookieName, Value: token})
 	if !strings.Contains(strings.Join(strings.Fields(res.body), ""), want) {
-		t.Errorf("%d %s", res.StatusCode, res.body)
+		t.Errorf("/.iapmesh/user = %d %s, want it to contain %s", res.StatusCode, res.body, want)
 	}
 	if res := mesh.get("auth.example.com", "/.iapmesh/user", mesh.ana()); strings.Contains(res.body, `"device"`) {
-		t.Errorf("without a device: %s", res.body)
+		t.Errorf("/.iapmesh/user for a session without a device = %s, want no device field", res.body)
 	}
 }

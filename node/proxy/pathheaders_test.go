@@ -6,7 +6,8 @@ import (
 	"testing"
 )
 
-// pathHeaders make some application servers serve another path than the one in the request line.
+// pathHeaders lists headers that make some application servers serve a different path than the one in the
+// request line.
 var pathHeaders = []string{
 	"SCRIPT_NAME", "script_name", "Script-Name", "Script.Name", "PATH_INFO", "Path-Info", "X-Script-Name",
 	"X-Forwarded-Script-Name", "X-Vhm-Root", "X_VHM_HOST", "X-Traversal-Path", "Request-Base", "X-Request-Base",
@@ -28,7 +29,7 @@ func TestClientsCannotSendPathHeaders(t *testing.T) {
 		got := mesh.do(r).echo(t).Headers
 		for header, values := range got {
 			if slices.Contains(values, "/static") {
-				t.Errorf("%s: the application received %s", name, header)
+				t.Errorf("%s: the application received the client's header %s, want it removed", name, header)
 			}
 		}
 		if got.Get("Api_key") != "kept" {
@@ -37,12 +38,12 @@ func TestClientsCannotSendPathHeaders(t *testing.T) {
 	}
 }
 
-func TestIngressIsToldToRemovePathHeaders(t *testing.T) {
+func TestForwardAuthClearsPathHeaders(t *testing.T) {
 	t.Parallel()
-	mesh := newTestMesh(t, options{routes: askRoutes, asking: "127.0.0.0/8"})
+	mesh := newTestMesh(t, options{routes: askRoutes, ingresses: "127.0.0.0/8"})
 
 	for _, header := range pathHeaders {
-		res := mesh.ask(byParts("GET", "open.example.com", "/static/reports/"), nil,
+		res := mesh.forwardAuth(byParts("GET", "open.example.com", "/static/reports/"), nil,
 			map[string]string{header: "/static"})
 
 		if got := res.Header.Values(header); !slices.Equal(got, []string{""}) {

@@ -23,7 +23,8 @@ import (
 
 func oneOf[T any](r *rand.Rand, of ...T) T { return of[r.IntN(len(of))] }
 
-// randomRoutes has the routes r0 and r1, which share a host and an application.
+// randomRoutes returns a random configuration with the routes r0 and r1, which share a host and an
+// application.
 func randomRoutes(r *rand.Rand) string {
 	yaml := "---\nkind: IdentityProvider\nname: other\noidc: {issuer: https://other.example.com, client_id: x}\n"
 	for i, path := range []string{"/", "/admin"} {
@@ -48,8 +49,9 @@ type lastSignIns []*iapmeshv1.SignIn
 
 func (l lastSignIns) LastSignIns(context.Context) ([]*iapmeshv1.SignIn, error) { return l, nil }
 
-// Predict answers for `policy explain` and the portal, ForTests for `policy test`, ListAccess for `access`.
-// TestCommandsAgreeWithProxies in cmd/iapmesh runs fewer configurations by the commands themselves.
+// The test compares real proxies with three predictors on random configurations: Predict (used by `policy
+// explain` and the portal), ForTests (`policy test`) and ListAccess (`access`).
+// TestCommandsAgreeWithProxies in cmd/iapmesh checks fewer configurations through the commands themselves.
 func TestPredictionsAgreeWithProxies(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
@@ -66,6 +68,7 @@ func TestPredictionsAgreeWithProxies(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		blocked := r.IntN(6) == 0
 		if blocked {
 			view = mesh.commit(func(c *keyring.Contents) {
@@ -73,14 +76,16 @@ func TestPredictionsAgreeWithProxies(t *testing.T) {
 					Value: who.Subject, Block: true, Revision: mesh.at}
 			})
 		}
+
 		check := func(by, method, path string, predicted bool) {
 			status := mesh.do(mesh.request(method, "app.example.com", path,
 				&http.Cookie{Name: session.CookieName, Value: token})).StatusCode
 			if answers[status]++; predicted != (status == http.StatusOK) {
-				t.Fatalf("%s %s by %+v (blocked: %t): %d, but %s says %t\n%s", method, path, who, blocked, status, by,
-					predicted, yaml)
+				t.Fatalf("%s %s by %+v (blocked: %t): the proxy returned %d, but %s predicts allowed = %t; configuration:\n%s",
+					method, path, who, blocked, status, by, predicted, yaml)
 			}
 		}
+
 		for range 4 {
 			method, path := oneOf(r, "GET", "GET", "POST", "POST", "PURGE", "TRACE"), oneOf(r, "/", "/x/y", "/X/y", "/admin", "/Admin", "/admin.json",
 				"/admin/a", "/%61dmin", "/admin%2Fa", "/x%2Fy", "/a%2Fb", "/a;b", "/admin;b", "/a//b", "/a/../admin")
@@ -97,6 +102,7 @@ func TestPredictionsAgreeWithProxies(t *testing.T) {
 				target.ForTests(view.Config))
 			check("a policy test", method, path, results[0].Pass)
 		}
+
 		list, err := access.New(access.Config{Views: mesh.views, Region: "eu-west", Now: time.Now,
 			Users: lastSignIns{{Identity: signins.IdentityProto(who), NodeId: "eu"}},
 		}).ListAccess(t.Context(), &iapmeshv1.ListAccessRequest{User: who.Subject})
@@ -109,9 +115,10 @@ func TestPredictionsAgreeWithProxies(t *testing.T) {
 			}
 		}
 	}
+
 	for _, status := range []int{200, 400, 401, 403, 405} {
 		if answers[status] == 0 {
-			t.Errorf("no request got %d: %v", status, answers)
+			t.Errorf("no random request got status %d, want every status covered; counts: %v", status, answers)
 		}
 	}
 }

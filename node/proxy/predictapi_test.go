@@ -18,14 +18,15 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// adminAPI stands for the leader and an aggregator of a testMesh, as far as package access calls them.
+// adminAPI fakes the parts of the leader's and an aggregator's API that package access calls, backed by a
+// testMesh.
 type adminAPI struct {
 	grpc.ClientConnInterface
 	iapmeshv1.AuditServiceClient
 	mesh     *testMesh
 	signIns  lastSignIns
-	groups   []audit.Record                    // the leader's records of the sign-ins
-	versions []*iapmeshv1.GetResourcesResponse // the last one is in force
+	groups   []audit.Record                    // the leader's audit records of each sign-in's groups
+	versions []*iapmeshv1.GetResourcesResponse // configuration versions, oldest first; the last one is in force
 }
 
 func (a *adminAPI) client() *access.Mesh {
@@ -46,6 +47,7 @@ func versionOf(t *testing.T, yaml string) *iapmeshv1.GetResourcesResponse {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	out := &iapmeshv1.GetResourcesResponse{ManifestDigest: config.Digest[:]}
 	for _, d := range docs {
 		out.Resources = append(out.Resources, &iapmeshv1.Resource{Kind: d.Ref().Kind, Name: d.Ref().Name, Spec: d.JSON})
@@ -53,7 +55,8 @@ func versionOf(t *testing.T, yaml string) *iapmeshv1.GetResourcesResponse {
 	return out
 }
 
-// dryRun describes the change to a version that has the same resources in the same order.
+// dryRun returns the dry-run response for applying next, which must have the same resources in the same
+// order as the current version.
 func (a *adminAPI) dryRun(next *iapmeshv1.GetResourcesResponse) *iapmeshv1.ApplyResponse {
 	out := &iapmeshv1.ApplyResponse{ManifestDigest: next.ManifestDigest}
 	for i, r := range a.versions[len(a.versions)-1].Resources {
@@ -84,6 +87,7 @@ func (a *adminAPI) Invoke(ctx context.Context, method string, req, resp any, _ .
 	case *iapmeshv1.ListAccessRequest:
 		answer, err = a.server().ListAccess(ctx, req)
 	}
+
 	if err == nil && answer == nil {
 		err = fault.New(fault.Internal, "no answer to %s", method)
 	}
@@ -99,6 +103,7 @@ func (a *adminAPI) Query(
 	log := a.mesh.auditLog
 	log.mu.Lock()
 	defer log.mu.Unlock()
+
 	found := new(queryStream)
 	for _, records := range [][]audit.Record{a.groups, log.records} {
 		for i := range records {
@@ -110,6 +115,7 @@ func (a *adminAPI) Query(
 			}
 		}
 	}
+
 	found.rest = found.rest[max(0, len(found.rest)-int(req.Limit)):]
 	return found, nil
 }

@@ -17,7 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// Every policy here allows everything, so no refusal is by a policy.
+// Every route here allows anyone, so no refusal comes from a policy.
 const refusingYAML = `---
 {kind: Route, name: open, hosts: ["*.example.com"], upstreams: [{url: "http://APP"}], allow: [{anyone: true}]}
 ---
@@ -31,7 +31,7 @@ const refusingYAML = `---
 {kind: Route, name: db, hosts: [a.example.com], upstreams: [{url: "tcp://127.0.0.1:1"}], allow: [{anyone: true}]}
 `
 
-// notPredicted lists the codes of the proxy's answers that need no case in the test below, by why.
+// notPredicted lists the proxy's response codes that need no case in the test below, keyed by the reason.
 var notPredicted = map[string]string{
 	"the seeded comparisons have them":  "denied other_provider unauthenticated",
 	"the tests of fleets compare it":    "no_such_server",
@@ -45,13 +45,14 @@ var notPredicted = map[string]string{
 	"by the application":             "loop_detected upstream_login upstream_timeout upstream_unreachable",
 }
 
-func TestEachRefusalOfTheProxyIsPredictedOrCannotBe(t *testing.T) {
+func TestEveryProxyRefusalIsPredictedOrListedAsExempt(t *testing.T) {
 	t.Parallel()
 	const age = time.Minute
 	mesh := newTestMesh(t, options{routes: refusingYAML, app: &mcpServer{name: "app"},
 		age: func() (time.Duration, bool) { return age, true }})
 	mesh.apply(strings.Replace(settingsYAML, "sign_in_host", "device_url: https://device.example.com\nsign_in_host",
 		1) + refusingYAML)
+
 	seen := map[string]bool{}
 	for _, tc := range []struct {
 		method, host, path, tool string
@@ -80,37 +81,42 @@ func TestEachRefusalOfTheProxyIsPredictedOrCannotBe(t *testing.T) {
 		r.URL.Opaque = cmp.Or(tc.path, "/")
 		res := mesh.do(r)
 		seen[res.code()] = true
+
 		got, err := target.Predict(mesh.config, policy.Request{Anonymous: true, Method: r.Method, Host: r.Host,
 			Region: "eu-west", SourceIP: netip.MustParseAddr("127.0.0.1"), Now: time.Now(), KeyringAge: age,
 			Operation: policy.Operation{Tool: tc.tool}}, r.URL.Opaque, nil)
 		if arrived := res.Header.Get("X-Instance") != ""; arrived != tc.arrives || arrived != (err == nil && got.Allow) {
-			t.Errorf("%+v: the proxy answers %s %s, and Predict says %+v, %v", tc, res.Status, res.code(), got, err)
+			t.Errorf("case %+v: the proxy returned %s %s and Predict = %+v, %v; want both to match the case's arrives field",
+				tc, res.Status, res.code(), got, err)
 		}
 	}
+
 	for _, codes := range notPredicted {
 		for code := range strings.FieldsSeq(codes) {
 			seen[code] = true
 		}
 	}
+
 	codes := answerCodes(t)
 	for _, code := range codes {
 		if !seen[code] {
-			t.Errorf("the answer %s has no case here. Refuse by a function of internal/target that Screen or Decide "+
-				"calls, or say in notPredicted why no command can know it", code)
+			t.Errorf("the response code %s has no case in this test. Refuse through a function of internal/target that Screen or Decide calls, or explain in notPredicted why no command can predict it",
+				code)
 		}
 	}
 	if !slices.Contains(codes, "bad_method") {
-		t.Errorf("the answers were not found in the source: %q", codes)
+		t.Errorf("response codes found in the proxy's source = %q, want bad_method among them", codes)
 	}
 }
 
-// answerCodes reads the code of each answer from the source of the proxy.
+// answerCodes extracts every response code from the proxy's source files.
 func answerCodes(t *testing.T) (codes []string) {
 	t.Helper()
 	files, err := filepath.Glob("*.go")
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	code := regexp.MustCompile(`\bcode: +"(\w+)"`)
 	for _, file := range files {
 		text, err := os.ReadFile(file)

@@ -10,7 +10,7 @@ import (
 	"testing"
 )
 
-// The name of a route says what happens to its path.
+// Each route is named after what it does to the path prefix.
 const prefixesYAML = `---
 kind: Route
 name: strip
@@ -38,10 +38,11 @@ upstreams: [{url: http://APP}]
 allow: [{anyone: true}]
 `
 
-func TestARouteReplacesThePrefixOfAPath(t *testing.T) {
+func TestRouteReplacesPathPrefix(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: prefixesYAML})
-	const bad = "" // refused
+	const bad = "" // the request must be rejected
+
 	for _, tc := range []struct{ host, target, want, prefix string }{
 		{"tools", "/prom/graph?a=/prom/%2f", "/graph?a=/prom/%2f", "/prom"},
 		{"tools", "/prom", "/", "/prom"}, {"tools", "/prom?", "/?", "/prom"}, {"tools", "/prom/", "/", "/prom"},
@@ -49,48 +50,53 @@ func TestARouteReplacesThePrefixOfAPath(t *testing.T) {
 		{"tools", "/prom/a%2Fb", "/a%2Fb", "/prom"}, {"tools", "/prom/a//b;c=%5Cd", "/a//b;c=%5Cd", "/prom"},
 		{"tools", "/x/caf%C3%A9/a", "/caf%C3%A9/a", "/x"}, {"tools", "/x/caf%c3%a9", "/caf%C3%A9", "/x"},
 		{"add", "/", "/public/", ""}, {"add", "/a/b%2fc", "/public/a/b%2fc", ""},
-		// What the route replaces must be the same in every reading.
+		// The prefix to replace must be the same in every interpretation of the path.
 		{"tools", "/prom%2Fgraph", bad, ""}, {"tools", "/prom%5Cgraph", bad, ""}, {"tools", "//prom/graph", bad, ""},
 		{"tools", "/prom;a=b/graph", bad, ""}, {"tools", "/prom;a", bad, ""},
-		// An empty segment would make a host name of the next one.
+		// After a leading empty segment, the next segment would be read as a host name.
 		{"tools", "/prom//evil/graph", bad, ""}, {"tools", "/prom/%2Fevil/graph", bad, ""},
 		{"tools", "/prom/%5Cevil/graph", bad, ""}, {"add", "//a", bad, ""},
 		{"tools", "/prom/../admin", bad, ""}, {"tools", "/prom/%2e%2e/admin", bad, ""},
 		{"tools", "/prom/..%2fadmin", bad, ""}, {"tools", "/prom/..%5cadmin", bad, ""}, {"tools", "/prom%2F..%2Fadmin", bad, ""},
-		// Windows takes full-width dots for dots.
+		// Windows treats full-width dots as ordinary dots.
 		{"add", "/%EF%BC%8E%EF%BC%8E/admin", bad, ""}, {"add", "/a/%EF%BC%8E%EF%BC%8E/b", "/public/a/%EF%BC%8E%EF%BC%8E/b", ""},
 	} {
 		t.Run(tc.host+tc.target, func(t *testing.T) {
 			t.Parallel()
-			status, body := mesh.raw(fmt.Sprintf("GET %s HTTP/1.1\r\nHost: %s.example.com\r\nConnection: close\r\n\r\n", tc.target, tc.host))
+
+			status, body := mesh.sendRaw(fmt.Sprintf("GET %s HTTP/1.1\r\nHost: %s.example.com\r\nConnection: close\r\n\r\n", tc.target, tc.host))
 			if tc.want == bad {
 				if status != http.StatusBadRequest {
-					t.Errorf("%d, want it refused: %s", status, body)
+					t.Errorf("status = %d, want 400: %s", status, body)
 				}
 				return
 			}
+
 			shown := strings.Contains(body, `"X-Forwarded-Prefix"`)
 			if status != http.StatusOK || !strings.Contains(body, `"request_uri": `+quoted(tc.want)) || shown != (tc.prefix != "") ||
 				shown && !strings.Contains(body, `"`+tc.prefix+`"`) {
-				t.Errorf("%d, want %s below %q: %s", status, tc.want, tc.prefix, body)
+				t.Errorf("status = %d, want 200 with the request URI %s and X-Forwarded-Prefix %q at the application: %s",
+					status, tc.want, tc.prefix, body)
 			}
 		})
 	}
 }
 
-// A page at /prom would load static/a.js from /static, and not from /prom/static.
-func TestABrowserOpensTheFirstPageWithASlash(t *testing.T) {
+// Without the trailing slash, a page at /prom would load static/a.js from /static instead of /prom/static.
+func TestBrowserIsRedirectedToPrefixWithTrailingSlash(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: prefixesYAML})
 	r := mesh.request(http.MethodGet, "tools.example.com", "/prom?a=b", nil)
 	r.Header.Set("Accept", "text/html")
+
 	if res := mesh.do(r); res.StatusCode != http.StatusTemporaryRedirect ||
 		res.Header.Get("Location") != "http://tools.example.com/prom/?a=b" {
-		t.Errorf("%d to %q", res.StatusCode, res.Header.Get("Location"))
+		t.Errorf("response = %d with Location %q, want 307 to http://tools.example.com/prom/?a=b",
+			res.StatusCode, res.Header.Get("Location"))
 	}
 }
 
-func TestUsersGetPathsThatTheyCanOpen(t *testing.T) {
+func TestPathsInHeadersAreRewrittenForPrefix(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: prefixesYAML, app: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		for _, name := range []string{"Location", "Set-Cookie", "Destination", "Refresh", "Link"} {
@@ -98,11 +104,12 @@ func TestUsersGetPathsThatTheyCanOpen(t *testing.T) {
 		}
 		w.WriteHeader(http.StatusFound)
 	})})
+
 	for _, tc := range []struct{ url, header, sent, want string }{
 		{"tools.example.com/prom/", "Location", "/graph?g=/", "http://tools.example.com/prom/graph?g=/"},
 		{"tools.example.com/prom/", "Location", "http://APP/?a", "http://tools.example.com/prom/?a"},
 		{"tools.example.com/prom/", "Location", "http://APP", "http://tools.example.com/prom"},
-		{"tools.example.com/prom/", "Location", "/prom/graph", "/prom/graph"}, // it knows the prefix
+		{"tools.example.com/prom/", "Location", "/prom/graph", "/prom/graph"}, // the application already includes the prefix
 		{"tools.example.com/prom/", "Location", "//evil.example/", "//evil.example/"},
 		{"tools.example.com/prom/", "Location", "https://okta.example.com/a", "https://okta.example.com/a"},
 		{"tools.example.com/prom/", "Location", "graph", "graph"},
@@ -134,19 +141,20 @@ func TestUsersGetPathsThatTheyCanOpen(t *testing.T) {
 		app := mesh.app.Listener.Addr().String()
 		r.Header.Set(tc.header, strings.ReplaceAll(tc.sent, "APP", app))
 		if got := mesh.do(r).Header[tc.header]; !slices.Equal(got, []string{tc.want}) {
-			t.Errorf("%s: %s %s became %q, want %s", tc.url, tc.header, tc.sent, got, tc.want)
+			t.Errorf("request to %s: header %s with the value %s became %q, want %s", tc.url, tc.header, tc.sent, got, tc.want)
 		}
 	}
+
 	r := mesh.request("MOVE", "tools.example.com", "/prom/a", nil)
 	r.Header.Set("Destination", "https://tools.example.com/b")
 	if res := mesh.do(r); res.StatusCode != http.StatusBadRequest {
-		t.Errorf("moved out of the route: %d", res.StatusCode)
+		t.Errorf("MOVE to a destination outside the route: status = %d, want 400", res.StatusCode)
 	}
 }
 
-func TestARouteAnswersWithoutAnApplication(t *testing.T) {
+func TestRedirectAndAnswerRoutesNeedNoUpstream(t *testing.T) {
 	t.Parallel()
-	mesh := newTestMesh(t, options{asking: "10.0.0.0/8", routes: strings.NewReplacer("https://new/", "https://new.example.com/").Replace(`---
+	mesh := newTestMesh(t, options{ingresses: "10.0.0.0/8", routes: strings.NewReplacer("https://new/", "https://new.example.com/").Replace(`---
 kind: Route
 name: moved
 hosts: [old.example.com]
@@ -191,6 +199,7 @@ answer: {status: 503, text: '{"closed": true}', content_type: application/json}
 identity_providers: [okta]
 allow: [{authenticated: true}]
 `)})
+
 	for _, tc := range []struct{ url, want string }{
 		{"old.example.com/a%20b/c?d=e", "https://new.example.com/a%20b/c?d=e"},
 		{"old.example.com/a//b", "https://new.example.com/a//b"},
@@ -203,9 +212,11 @@ allow: [{authenticated: true}]
 		res := mesh.do(mesh.request(http.MethodPost, host, "/"+path, nil))
 		if got := res.Header.Get("Location"); tc.want == "refused" && res.StatusCode != http.StatusBadRequest ||
 			tc.want != "refused" && (res.StatusCode != http.StatusTemporaryRedirect || got != tc.want) {
-			t.Errorf("%s: %d to %q, want %s", tc.url, res.StatusCode, got, tc.want)
+			t.Errorf("POST %s = %d with Location %q, want 307 to %s (400 for \"refused\")",
+				tc.url, res.StatusCode, got, tc.want)
 		}
 	}
+
 	for _, tc := range []struct {
 		path   string
 		cookie *http.Cookie
@@ -219,26 +230,29 @@ allow: [{authenticated: true}]
 	} {
 		res := mesh.get("app.example.com", tc.path, tc.cookie)
 		if res.StatusCode != tc.status || res.Header.Get("Content-Type") != tc.kind || tc.body != "" && res.body != tc.body {
-			t.Errorf("%s: %d %s %q", tc.path, res.StatusCode, res.Header.Get("Content-Type"), res.body)
+			t.Errorf("GET %s = %d %s %q, want %v %s %q",
+				tc.path, res.StatusCode, res.Header.Get("Content-Type"), res.body, tc.status, tc.kind, tc.body)
 		}
 	}
-	if r := mesh.kind("outcome", 1)[0]; r.Status != http.StatusTemporaryRedirect {
-		t.Errorf("recorded %+v", r)
+
+	if r := mesh.awaitRecords("outcome", 1)[0]; r.Status != http.StatusTemporaryRedirect {
+		t.Errorf("first outcome record = %+v, want status 307", r)
 	}
 }
 
-// An ingress that gets a yes forwards the request to the application, for which the route has another answer.
-func TestAnIngressGetsNoYesForARouteWithoutAnApplication(t *testing.T) {
+// If forward auth allowed the request, the ingress would forward it to the application, although the route
+// defines a fixed response instead.
+func TestForwardAuthRefusesRouteWithFixedAnswer(t *testing.T) {
 	t.Parallel()
-	mesh := newTestMesh(t, options{asking: "127.0.0.0/8", routes: `---
+	mesh := newTestMesh(t, options{ingresses: "127.0.0.0/8", routes: `---
 kind: Route
 name: closed
 hosts: [app.example.com]
 answer: {status: 503}
 allow: [{anyone: true}]
 `})
-	if res := mesh.ask(byParts("GET", "app.example.com", "/"), nil, nil); res.StatusCode != http.StatusNotFound {
-		t.Errorf("%d %s", res.StatusCode, res.body)
+	if res := mesh.forwardAuth(byParts("GET", "app.example.com", "/"), nil, nil); res.StatusCode != http.StatusNotFound {
+		t.Errorf("forward auth = %d %s, want 404", res.StatusCode, res.body)
 	}
 }
 
@@ -249,13 +263,15 @@ func TestEarlyHintsGetThePrefixOnce(t *testing.T) {
 			w.Header().Set("Link", "</inside/a.css>; rel=preload")
 			w.WriteHeader(http.StatusEarlyHints)
 		})}, "us")
+
 	r, hint := mesh.request(http.MethodGet, "prefix.example.com", "/outside/", nil), ""
 	mesh.do(r.WithContext(httptrace.WithClientTrace(r.Context(), &httptrace.ClientTrace{
 		Got1xxResponse: func(_ int, h textproto.MIMEHeader) error {
 			hint = h.Get("Link")
 			return nil
 		}})))
+
 	if want := "<http://prefix.example.com/outside/a.css>; rel=preload"; hint != want {
-		t.Errorf("%s, want %s", hint, want)
+		t.Errorf("Link header of the early hints = %s, want %s", hint, want)
 	}
 }

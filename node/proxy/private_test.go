@@ -16,7 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
-// makePrivate makes us-east a private region, and its nodes private ones in this state.
+// makePrivate makes us-east a private region, and marks its nodes as private and in the given state.
 func (mesh *farMesh) makePrivate(state keyring.NodeState) {
 	mesh.commit(func(c *keyring.Contents) {
 		c.Keys = map[string]*keyring.Key{"k": {ID: "k", Private: true, Regions: []string{"us-east"},
@@ -30,29 +30,31 @@ func (mesh *farMesh) makePrivate(state keyring.NodeState) {
 	})
 }
 
-func TestNobodyElseConnectsToAPrivateRegion(t *testing.T) {
+func TestOtherRegionsNeverConnectDirectlyToPrivateRegion(t *testing.T) {
 	t.Parallel()
 	for name, nodes := range map[string][]string{"before its first node": nil, "after its last node": {"us"}} {
 		var got atomic.Int64
 		mesh := newFarMesh(t, options{app: http.HandlerFunc(func(http.ResponseWriter, *http.Request) { got.Add(1) }),
 			routes: ordersYAML + "upstreams: [{url: http://APP, region: us-east}]\nhealth: /health\n"}, nodes...)
-		mesh.near.Targets() // it has a plan by now
+		mesh.near.Targets() // makes the proxy build its plan before the change
+
 		mesh.makePrivate(keyring.NodeLeft)
 		if res := mesh.get("orders.example.com", "/", nil); res.StatusCode != http.StatusBadGateway {
-			t.Errorf("%s: %s", name, res.Status)
+			t.Errorf("%s: status = %s, want 502", name, res.Status)
 		}
-		for _, target := range mesh.near.Targets() { // health checks and doctor have these
+
+		for _, target := range mesh.near.Targets() { // health checks and doctor use these targets
 			if !strings.HasPrefix(target.Config.URL, upstream.NodeURL) {
-				t.Errorf("%s: it checks %s", name, target.Config.URL)
+				t.Errorf("%s: the proxy checks the upstream %s directly, want only node targets", name, target.Config.URL)
 			}
 		}
-		if got.Load() > 0 && nodes == nil { // the node of us-east may have checked its health
-			t.Errorf("%s: the application got a request", name)
+		if got.Load() > 0 && nodes == nil { // if us-east had a node, its health checks may have reached the application
+			t.Errorf("%s: the application received a request, want none", name)
 		}
 	}
 }
 
-func TestNobodyElseConnectsToARegionWhoseProxiesDialedOut(t *testing.T) {
+func TestOtherRegionsNeverConnectDirectlyToDialOutRegion(t *testing.T) {
 	t.Parallel()
 	mesh := newFarMesh(t, options{routes: ordersYAML + "upstreams: [{url: http://APP, region: us-east}]\n"})
 	mesh.commit(func(c *keyring.Contents) {
@@ -60,22 +62,22 @@ func TestNobodyElseConnectsToARegionWhoseProxiesDialedOut(t *testing.T) {
 			State: keyring.NodeLeft, Addresses: keyring.Addresses{DialOut: true}}
 	})
 	if res := mesh.get("orders.example.com", "/", nil); res.StatusCode != http.StatusBadGateway {
-		t.Error(res.Status)
+		t.Errorf("status = %s, want 502 because the region has no proxy left", res.Status)
 	}
 }
 
-func TestAPrivateNodeConnectsOnlyToItsOwnRegion(t *testing.T) {
+func TestPrivateProxyConnectsOnlyToItsOwnRegion(t *testing.T) {
 	t.Parallel()
 	mesh := newFarMesh(t, options{routes: ordersYAML + `upstreams: [{url: "http://APP", region: us-east},
   {url: "http://127.0.0.1:1"}, {url: "http://127.0.0.1:2", region: eu-west}, {url: "http://127.0.0.1:3", region: far}]
 `}, "us")
 	mesh.makePrivate(keyring.NodeActive)
 	if got := mesh.far[0].Targets(); len(got) != 1 || got[0].Config.URL != mesh.app.URL {
-		t.Errorf("%d targets", len(got))
+		t.Errorf("the private proxy has %d targets, want only the upstream in its own region", len(got))
 	}
 }
 
-func TestProxiesTakeNoRequestsFromAPrivateNode(t *testing.T) {
+func TestProxiesRejectRequestsRelayedByPrivateProxy(t *testing.T) {
 	t.Parallel()
 	mesh := newFarMesh(t, options{routes: ordersYAML + "upstreams: [{url: http://APP}]\n"}, "us")
 	for _, private := range []bool{false, true} {
@@ -89,17 +91,20 @@ func TestProxiesTakeNoRequestsFromAPrivateNode(t *testing.T) {
 			}
 			return p.RunForNodes(ctx, l, func(net.Conn) *keyring.Node { return &sender })
 		})
+
 		r := mesh.request(http.MethodGet, "orders.example.com", "/", nil)
 		r.URL.Host, r.Close = l.Addr().String(), true
 		r.Header.Set("X-Iapmesh-Relay", strings.Repeat("0", 32)+" 198.51.100.1:1")
 		if res := mesh.do(r); (res.StatusCode == http.StatusOK) == private {
-			t.Errorf("private %v: %s", private, res.Status)
+			t.Errorf("request relayed by a node with private = %v: status = %s, want 200 only from a public node",
+				private, res.Status)
 		}
 	}
 }
 
-// The route also has an upstream beside the first node, which gets the request unless the id says otherwise.
-func TestAPrivateRegionKeepsAffinityAndMCPSessions(t *testing.T) {
+// The route later gains an upstream in the first node's own region, which would get the request unless the
+// affinity cookie or session ID points elsewhere.
+func TestPrivateRegionKeepsAffinityAndMCPSessions(t *testing.T) {
 	t.Parallel()
 	urls := map[string]string{}
 	for _, name := range []string{"near", "a", "b"} {
@@ -107,47 +112,54 @@ func TestAPrivateRegionKeepsAffinityAndMCPSessions(t *testing.T) {
 		defer s.Close()
 		urls[name] = s.URL
 	}
+
 	far := fmt.Sprintf("{url: %q, region: us-east}, {url: %q, region: us-east}", urls["a"], urls["b"])
 	routes := func(upstreams string) string {
 		return strings.ReplaceAll(mcpRoutes+ordersYAML+"upstreams: [UPSTREAMS]\naffinity: true\n", "UPSTREAMS", upstreams)
 	}
 	mesh := newFarMesh(t, options{routes: routes(far)}, "us1", "us2")
 	mesh.makePrivate(keyring.NodeActive)
+
 	ana, _ := mesh.signInAs("okta/eng")
 	call, page := mesh.do(mesh.callMCP(ana, rpc("initialize", "{}"))), mesh.get("orders.example.com", "/", nil)
 	if len(page.Cookies()) != 1 {
-		t.Fatalf("%s, cookies %v", page.Status, page.Cookies())
+		t.Fatalf("first response = %s with the cookies %v, want one affinity cookie", page.Status, page.Cookies())
 	}
+
 	mesh.apply(settingsYAML + routes(far+fmt.Sprintf(", {url: %q, region: eu-west}", urls["near"])))
 	id := call.Header.Get("Mcp-Session-Id")
 	for range 12 {
 		h := mesh.do(mesh.callMCP(ana, rpc("ping", "{}"), "Mcp-Session-Id: "+id)).Header
 		if h.Get("X-Instance") != call.Header.Get("X-Instance") || h.Get("X-Mcp-Session-Id") != "1" {
-			t.Fatalf("session %s: %v", id, h)
+			t.Fatalf("ping in the MCP session %s has the headers %v, want the same instance and session as at initialize",
+				id, h)
 		}
 		res := mesh.get("orders.example.com", "/", page.Cookies()[0])
 		if res.Header.Get("X-Instance") != page.Header.Get("X-Instance") || len(res.Cookies()) > 0 {
-			t.Fatalf("affinity: %v", res.Header)
+			t.Fatalf("response with the affinity cookie has the headers %v, want the same instance and no new cookie",
+				res.Header)
 		}
 	}
+
 	for _, forged := range []string{"us-east.1", "eu-west.1", "nowhere.1", strings.TrimPrefix(id, "us-east.")} {
 		res := mesh.do(mesh.callMCP(ana, rpc("ping", "{}"), "Mcp-Session-Id: "+forged))
 		if res.StatusCode != http.StatusNotFound {
-			t.Errorf("session %s: %s", forged, res.Status)
+			t.Errorf("ping with the forged session ID %s: status = %s, want 404", forged, res.Status)
 		}
 	}
 }
 
-func TestAPrivateNodeLeavesASignInToTheUsersProxy(t *testing.T) {
+func TestPrivateProxyDelegatesSignInToUsersProxy(t *testing.T) {
 	t.Parallel()
 	mesh := newFarMesh(t, options{routes: farRoutesYAML}, "us")
 	mesh.makePrivate(keyring.NodeActive)
+
 	r := httptest.NewRequestWithContext(t.Context(), http.MethodGet, "/a?b", nil)
 	r.Host, r.Header["Accept"] = "billing.example.com", []string{"text/html"}
 	w := httptest.NewRecorder()
 	mesh.far[0].ServeHTTP(w, r)
 	if to := w.Header()["Location"]; w.Code != http.StatusFound ||
 		!slices.Equal(to, []string{"/.iapmesh/sign_in?rd=%2Fa%3Fb"}) {
-		t.Errorf("%d to %s", w.Code, to)
+		t.Errorf("response = %d with Location %s, want 302 to /.iapmesh/sign_in?rd=%%2Fa%%3Fb", w.Code, to)
 	}
 }

@@ -10,13 +10,14 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// routeWith is a route for tools.example.com with the field of a protocol, or with none.
+// routeWith returns a route for tools.example.com with the given protocol field, which may be empty.
 func routeWith(protocol string) string {
 	return "---\n{kind: Route, name: tools, hosts: [tools.example.com], upstreams: [{url: 'http://APP'}], " +
 		"identity_providers: [okta], allow: [{groups: [okta/eng]}], " + protocol + "}\n"
 }
 
-// protocolFields has one of each protocol over HTTP. Never written.
+// protocolFields maps each HTTP-based protocol to the route field that enables it. Tests must not modify
+// it.
 var protocolFields = map[string]string{"plain": "", "mcp": "mcp: {}", "kubernetes": "kubernetes: {}"}
 
 func TestRequestEndsWhenItsRouteChangesProtocol(t *testing.T) {
@@ -31,24 +32,28 @@ func TestRequestEndsWhenItsRouteChangesProtocol(t *testing.T) {
 				server := &mcpServer{waiting: make(chan struct{}, 1)}
 				mesh := newTestMesh(t, options{routes: routeWith(before), app: server})
 				token, _ := mesh.signInAs("okta/eng")
+
 				answered := make(chan response)
 				go func() { answered <- mesh.do(mesh.callMCP(token, rpc("tools/call", `{"name":"wait_json"}`))) }()
 				<-server.waiting
+
 				mesh.apply(settingsYAML + routeWith(after))
 				if res := <-answered; res.code() != "denied" {
-					t.Errorf("%s %s", res.Status, res.body)
+					t.Errorf("response to the open request = %s %s, want the code \"denied\"", res.Status, res.body)
 				}
 			})
 		}
 	}
 }
 
-// The view for which a request waits may give its route a protocol where cookies do not count.
-func TestCookieDoesNotOpenARouteThatHasJustGotMCP(t *testing.T) {
+// A request may wait for a newer view, in which its route has changed to a protocol that does not accept
+// cookies.
+func TestCookieIsRejectedIfRouteBecomesMCPWhileWaiting(t *testing.T) {
 	t.Parallel()
 	server := &mcpServer{}
 	mesh := newTestMesh(t, options{routes: routeWith(""), app: server})
 	cookie, _ := mesh.signInAs("okta/eng")
+
 	older := *mesh.views.Load()
 	for _, k := range older.Keyring.SigningKeys {
 		if k.Kind != keyring.SigningAssertion {
@@ -56,24 +61,27 @@ func TestCookieDoesNotOpenARouteThatHasJustGotMCP(t *testing.T) {
 		}
 	}
 	older.Keyring = keyring.NewSnapshot(older.Revision, keyring.Contents{Nodes: mesh.records.Nodes})
+
 	newest := mesh.apply(settingsYAML + routeWith("mcp: {}"))
 	mesh.views.set(&older)
 	mesh.views.setOnceAwaited(newest)
+
 	r := mesh.callMCP(nil, rpc("tools/call", `{"name":"search"}`))
 	r.AddCookie(cookie)
 	res := mesh.do(r)
 	if res.StatusCode != http.StatusServiceUnavailable || !strings.Contains(res.body, "unknown_key") ||
 		server.calls.Load() > 0 || mesh.views.Load() != newest {
-		t.Errorf("%s %s, %d calls", res.Status, res.body, server.calls.Load())
+		t.Errorf("response = %s %s with %d calls at the server, want 503 \"unknown_key\" and no call, after waiting for the newer view",
+			res.Status, res.body, server.calls.Load())
 	}
 }
 
-func TestEachSchemeWithAGatewayHasOne(t *testing.T) {
+func TestEveryGatewaySchemeHasImplementation(t *testing.T) {
 	t.Parallel()
 	have, want := newTestMesh(t, options{}).proxy.GatewaySchemes(), scheme.Gateways()
 	slices.Sort(have)
 	slices.Sort(want)
 	if !slices.Equal(have, want) {
-		t.Errorf("newGateways has %q, and the table of schemes %q", have, want)
+		t.Errorf("schemes in newGateways = %q, want %q as in the table of schemes", have, want)
 	}
 }

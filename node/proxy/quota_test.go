@@ -17,8 +17,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/proxying/gate"
 )
 
-// usesAllConnections returns the last one that ana can have.
-func (mesh *testMesh) usesAllConnections() (last *gate.Quota) {
+// useAllConnections uses up ana's connection quota, and returns the last slot that it took.
+func (mesh *testMesh) useAllConnections() (last *gate.Quota) {
 	for {
 		q, err := mesh.proxy.OpenQuota("okta/00u1")
 		if err != nil {
@@ -28,28 +28,31 @@ func (mesh *testMesh) usesAllConnections() (last *gate.Quota) {
 	}
 }
 
-// leavesConnections has ana use all others.
-func (mesh *testMesh) leavesConnections(n int) {
+// leaveConnections uses up ana's connection quota, except for n connections.
+func (mesh *testMesh) leaveConnections(n int) {
 	mesh.t.Helper()
 	q, err := mesh.proxy.OpenQuota("okta/00u1")
 	if err != nil || q.Widen(4096-1-n) != nil {
-		mesh.t.Fatal("ana has connections already")
+		mesh.t.Fatal("cannot reserve ana's connection quota, want it unused before this call")
 	}
 }
 
-func TestEachProtocolButPlainHTTPCountsAsAConnection(t *testing.T) {
+func TestEveryProtocolExceptPlainHTTPUsesConnectionQuota(t *testing.T) {
 	t.Parallel()
 	for name, field := range protocolFields {
 		mesh := newTestMesh(t, options{routes: routeWith(field), app: &mcpServer{}})
 		token, _ := mesh.signInAs("okta/eng")
 		call := func() response { return mesh.do(mesh.callMCP(token, rpc("tools/call", `{"name":"search"}`))) }
-		last := mesh.usesAllConnections()
+
+		last := mesh.useAllConnections()
 		res := call()
 		refused := res.StatusCode == http.StatusTooManyRequests && res.code() == "too_many_connections" &&
 			strings.Contains(res.body, "too many open connections")
 		if refused == (name == "plain") {
-			t.Errorf("%s, at the limit: %s %s", name, res.Status, res.body)
+			t.Errorf("%s route with the quota used up: response = %s %s, want 429 \"too_many_connections\" unless it is plain HTTP",
+				name, res.Status, res.body)
 		}
+
 		last.Close()
 		for range 3 {
 			mesh.eventually(name+" gives its connection back", func() bool { return call().StatusCode == http.StatusOK })
@@ -66,7 +69,8 @@ func TestEachTunnelCountsAsAConnection(t *testing.T) {
 			return err
 		})
 		mesh.apply(mesh.yaml(routes))
-		mesh.leavesConnections(map[string]int{"tcp": 1, "gateway": 5}[name]) // a gateway counts as three
+
+		mesh.leaveConnections(map[string]int{"tcp": 1, "gateway": 5}[name]) // a gateway connection counts as three
 		open := mesh.logIn(mesh.ana(), "reader")
 		dial := func() int {
 			ws, res, err := mesh.dial("db.example.com", mesh.port, mesh.ana(), tunnel.HeaderGateways, "postgres")
@@ -77,8 +81,9 @@ func TestEachTunnelCountsAsAConnection(t *testing.T) {
 			}
 			return res.StatusCode
 		}
+
 		if status := dial(); status != http.StatusTooManyRequests {
-			t.Errorf("%s, at the limit: %d", name, status)
+			t.Errorf("%s tunnel with the quota used up: status = %d, want 429", name, status)
 		}
 		_ = open.CloseNow()
 		mesh.eventually(name+" gives its connection back", func() bool { return dial() == http.StatusSwitchingProtocols })
@@ -99,11 +104,13 @@ func TestMCPMessagesCountAgainstTheUsersLimit(t *testing.T) {
 				fmt.Fprintf(w, `{"a":%q}`, long)
 			}
 		})})
+
 	token, _ := mesh.signInAs("okta/eng")
 	others, err := mesh.proxy.OpenQuota("okta/00u1")
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for _, full := range []bool{false, true} {
 		for body, large := range map[string]bool{
 			rpc("tools/call", `{"name":"search"}`):                              false,
@@ -112,22 +119,25 @@ func TestMCPMessagesCountAgainstTheUsersLimit(t *testing.T) {
 		} {
 			res := mesh.do(mesh.callMCP(token, body))
 			if refused := strings.Contains(res.body, "Too much of your data"); refused != (full && large) {
-				t.Errorf("full: %t, %.70s: %s %.200s", full, body, res.Status, res.body)
+				t.Errorf("data quota used up = %t, message %.70s: response = %s %.200s, want a refusal only for a large message over the quota",
+					full, body, res.Status, res.body)
 			}
 		}
+
 		var stream []byte
 		if res, err := mesh.server.Client().Do(mesh.callMCP(token, "")); err == nil {
-			stream, _ = io.ReadAll(res.Body) // it may be cut
+			stream, _ = io.ReadAll(res.Body) // the stream may be aborted
 			res.Body.Close()
 		}
 		if strings.Contains(string(stream), long) == full {
-			t.Errorf("full: %t, and the stream has %d bytes", full, len(stream))
+			t.Errorf("data quota used up = %t: the event stream has %d bytes, want the large event only within the quota",
+				full, len(stream))
 		}
 		others.Add(256 << 20)
 	}
 }
 
-func TestLostUserEndsAGatewayThatWaitsForItsServer(t *testing.T) {
+func TestClientDisconnectEndsGatewayWaitingForServer(t *testing.T) {
 	t.Parallel()
 	mesh := newTCPMeshOf(t, options{}, func(c net.Conn) { _, _ = io.Copy(io.Discard, c) })
 	mesh.proxy.SetGateway("postgres", func(s *gateway.Stream) error {
@@ -136,32 +146,35 @@ func TestLostUserEndsAGatewayThatWaitsForItsServer(t *testing.T) {
 		_, err := io.Copy(io.Discard, s.Server)
 		return err
 	})
+
 	mesh.apply(mesh.yaml(gatewayYAML))
 	ws := mesh.logIn(mesh.ana(), "reader")
 	readTunnel(t, ws, "welcome\n")
-	mesh.usesAllConnections()
+
+	mesh.useAllConnections()
 	_ = ws.CloseNow()
-	mesh.eventually("the connection is given back", func() bool { return mesh.usesAllConnections() != nil })
+	mesh.eventually("the connection is returned to the user's quota", func() bool { return mesh.useAllConnections() != nil })
 }
 
-func TestLongUploadCountsAsConnections(t *testing.T) {
+func TestLargeUploadCountsAsSeveralConnections(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: routeWith("kubernetes: {}"), app: http.HandlerFunc(
 		func(_ http.ResponseWriter, r *http.Request) { _, _ = io.Copy(io.Discard, r.Body) })})
 	token, _ := mesh.signInAs("okta/eng")
-	mesh.leavesConnections(8)
+
+	mesh.leaveConnections(8)
 	for size, want := range map[int]int{64 << 10: http.StatusOK, 65 << 10: http.StatusTooManyRequests} {
 		if res := mesh.do(mesh.callMCP(token, strings.Repeat("x", size))); res.StatusCode != want {
-			t.Errorf("%d bytes: %s %s", size, res.Status, res.body)
+			t.Errorf("upload of %d bytes = %s %s, want status %v", size, res.Status, res.body, want)
 		}
 	}
 }
 
-func TestWindowOfAStalledResponseCountsAsConnections(t *testing.T) {
+func TestStalledResponseWindowUsesConnectionQuota(t *testing.T) {
 	t.Parallel()
 	dropped := make(chan struct{}, 2)
 	app := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if r.Header.Get("Impersonate-User") == "" || r.URL.Path != "/mcp" { // a probe
+		if r.Header.Get("Impersonate-User") == "" || r.URL.Path != "/mcp" { // a login probe, not the test's request
 			return
 		}
 		data := make([]byte, 32<<10)
@@ -174,19 +187,22 @@ func TestWindowOfAStalledResponseCountsAsConnections(t *testing.T) {
 	app.Config.Protocols.SetUnencryptedHTTP2(true)
 	app.Start()
 	t.Cleanup(app.Close)
+
 	routes := strings.Replace(routeWith("kubernetes: {}"), "http://APP", "h2c://"+app.Listener.Addr().String(), 1)
 	mesh := newTestMesh(t, options{routes: routes})
 	token, _ := mesh.signInAs("okta/eng")
-	mesh.leavesConnections(12) // for two requests and one window
+	mesh.leaveConnections(12) // enough for two requests and one flow-control window
+
 	var bodies []io.ReadCloser
 	for range 2 {
 		res, err := mesh.server.Client().Do(mesh.callMCP(token, ""))
 		if err != nil || res.StatusCode != http.StatusOK {
-			t.Fatal(res, err)
+			t.Fatalf("opening the response: got %v and error %v, want 200", res, err)
 		}
 		defer res.Body.Close()
 		bodies = append(bodies, res.Body)
 	}
+
 	mesh.eventually("one response is dropped", func() bool { return len(dropped) > 0 })
 	whole := 0
 	for _, body := range bodies {
@@ -195,10 +211,11 @@ func TestWindowOfAStalledResponseCountsAsConnections(t *testing.T) {
 		}
 	}
 	if whole != 1 {
-		t.Errorf("%d responses go on", whole)
+		t.Errorf("%d of the 2 stalled responses continued, want 1", whole)
 	}
-	mesh.eventually("its record says why", func() bool {
-		return slices.ContainsFunc(mesh.kind(audit.KindOutcome, 0), func(r audit.Record) bool {
+
+	mesh.eventually("an outcome record says that the client did not keep up", func() bool {
+		return slices.ContainsFunc(mesh.awaitRecords(audit.KindOutcome, 0), func(r audit.Record) bool {
 			return strings.Contains(r.Reason, "did not keep up")
 		})
 	})

@@ -27,20 +27,21 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// farMesh is a testMesh with proxies in other regions. Its server is the proxy of eu-west.
+// farMesh is a testMesh with additional proxies in other regions. Its server field serves the near proxy,
+// in eu-west.
 type farMesh struct {
 	*testMesh
 	far    []*proxy.Proxy
 	near   *proxy.Proxy
-	stop   func() // ends the last of the named proxies
+	stop   func() // stops the last of the far proxies
 	dial   func(ctx context.Context, node string) (net.Conn, error)
-	passed atomic.Int64               // on its clock
-	ahead  atomic.Pointer[state.View] // which only the other regions have; nil: all have the same
-	down   atomic.Pointer[string]     // the node that cannot be reached
-	links  sync.Map                   // its keys are the connections to nodes
+	passed atomic.Int64               // offset of the near proxy's clock
+	ahead  atomic.Pointer[state.View] // a newer view that only the far proxies have; if nil, all share one view
+	down   atomic.Pointer[string]     // the ID of a node that cannot be reached
+	links  sync.Map                   // the set of connections to far proxies
 }
 
-// farViews are those of the other regions.
+// farViews is the source of views for the proxies in other regions.
 type farViews struct{ *farMesh }
 
 func (v farViews) Load() *state.View {
@@ -54,7 +55,8 @@ func (v farViews) WaitRevision(ctx context.Context, at revision.Revision) (*stat
 	return v.views.WaitRevision(ctx, at)
 }
 
-// newFarMesh has the named proxies: us… in us-east, ap… in ap-south, and eu… in eu-west.
+// newFarMesh returns a mesh with the named far proxies. A name's prefix selects the region: "us" for
+// us-east, "ap" for ap-south and "eu" for eu-west.
 func newFarMesh(t testing.TB, o options, names ...string) *farMesh {
 	t.Helper()
 	mesh := &farMesh{testMesh: newTestMesh(t, o)}
@@ -69,7 +71,8 @@ func newFarMesh(t testing.TB, o options, names ...string) *farMesh {
 				Roles: []keyring.Role{keyring.RoleProxy}, State: keyring.NodeActive}
 		}
 	})
-	pair := httptest.NewTLSServer(nil) // nodes encrypt what they say to each other
+
+	pair := httptest.NewTLSServer(nil) // provides a certificate, because nodes talk to each other over TLS
 	t.Cleanup(pair.Close)
 	addresses, sender := map[string]string{}, mesh.records.Nodes["eu"]
 	for _, name := range names {
@@ -80,6 +83,7 @@ func newFarMesh(t testing.TB, o options, names ...string) *farMesh {
 			t.Fatal(err)
 		}
 		mesh.far = append(mesh.far, far)
+
 		l, err := tls.Listen("tcp", "127.0.0.1:0", &tls.Config{Certificates: pair.TLS.Certificates})
 		if err != nil {
 			t.Fatal(err)
@@ -95,6 +99,7 @@ func newFarMesh(t testing.TB, o options, names ...string) *farMesh {
 			stop()
 		}
 	}
+
 	cfg := mesh.cfg
 	cfg.Now = func() time.Time { return time.Now().Add(time.Duration(mesh.passed.Load())) }
 	mesh.dial = func(ctx context.Context, id string) (net.Conn, error) {
@@ -108,6 +113,7 @@ func newFarMesh(t testing.TB, o options, names ...string) *farMesh {
 		return c, err
 	}
 	cfg.DialNode = mesh.dial
+
 	near, err := proxy.New(cfg)
 	if err != nil {
 		t.Fatal(err)
@@ -134,7 +140,7 @@ upstreams: [{url: http://APP, region: us-east}]
 allow: [{anyone: true}]
 `
 
-func TestAnotherRegionGetsTheRequestAsTheUserSentIt(t *testing.T) {
+func TestRelayToAnotherRegionPreservesRequest(t *testing.T) {
 	t.Parallel()
 	mesh := newFarMesh(t, options{routes: farRoutesYAML, trusted: "127.0.0.1/32"}, "us")
 	r := mesh.request(http.MethodPost, "billing.example.com", "/a/%7Eb?x=1;y=2&&z", mesh.ana())
@@ -144,26 +150,29 @@ func TestAnotherRegionGetsTheRequestAsTheUserSentIt(t *testing.T) {
 	r.Header.Set("X-Forwarded-User", "bob")
 	r.Header.Set("Connection", "X-Secret")
 	r.Header.Set("X-Secret", "for one connection")
+
 	res := mesh.do(r)
 	echo := res.echo(t)
 	if echo.RequestURI != "/a/%7Eb?x=1;y=2&&z" || echo.Method != http.MethodPost || echo.BodyBytes != 12 ||
 		echo.Host != "billing.example.com" || echo.ServedBy != "us-east" {
-		t.Errorf("the application got %s", res.body)
+		t.Errorf("the application received %s, want the POST with its URI, host and 12-byte body unchanged, from us-east",
+			res.body)
 	}
+
 	for name, want := range map[string]string{
 		"X-Forwarded-For": "192.0.2.7, 127.0.0.1", "X-Forwarded-User": "ana@example.com", "X-Forwarded-Proto": "https",
 		"X-Request-Id": res.Header.Get("X-Request-Id"), "X-Iapmesh-Relay": "", "X-Secret": "", "Cookie": "",
 		"User-Agent": "Go-http-client/1.1",
 	} {
 		if got := strings.Join(echo.Headers[name], "|"); got != want {
-			t.Errorf("%s: %q, want %q", name, got, want)
+			t.Errorf("header %s at the application = %q, want %q", name, got, want)
 		}
 	}
 	if got := res.Header["X-Iapmesh-Region"]; len(got) != 1 || got[0] != "us-east" {
-		t.Errorf("the answer is of region %q", got)
+		t.Errorf("X-Iapmesh-Region of the response = %q, want only us-east", got)
 	}
 
-	records := mesh.kind(audit.KindDecision, 2)
+	records := mesh.awaitRecords(audit.KindDecision, 2)
 	slices.SortFunc(records, func(a, b audit.Record) int { return strings.Compare(a.Region, b.Region) })
 	first, second := records[0], records[1]
 	if first.Region == "us-east" {
@@ -172,11 +181,12 @@ func TestAnotherRegionGetsTheRequestAsTheUserSentIt(t *testing.T) {
 	if first.Region != "eu-west" || first.Destination != "node://us" || second.Region != "us-east" ||
 		second.Detail["from_node"] != "eu" || second.Destination != mesh.app.URL || first.RequestID != second.RequestID ||
 		second.SourceIP != "192.0.2.7" || first.SourceIP != second.SourceIP || second.Decision != audit.Allow {
-		t.Errorf("records:\n%+v\n%+v", first, second)
+		t.Errorf("decision records =\n%+v\n%+v\nwant eu-west relaying to node://us, and us-east allowing the same request ID and client address",
+			first, second)
 	}
 
 	if got := mesh.get("prefix.example.com", "/outside/x", nil).echo(t).RequestURI; got != "/inside/x" {
-		t.Errorf("upstream_path: the application got %s", got)
+		t.Errorf("with upstream_path, the application received %s, want /inside/x", got)
 	}
 }
 
@@ -195,6 +205,7 @@ func TestEveryKindOfRequestReachesAnotherRegion(t *testing.T) {
 			}()
 		}
 	}()
+
 	_, port, _ := net.SplitHostPort(tcp.Addr().String())
 	mesh := newFarMesh(t, options{http2: true, routes: farRoutesYAML + fmt.Sprintf(`---
 kind: Route
@@ -212,15 +223,16 @@ allow: [{groups: [okta/finance]}]
 `, serveGRPC(t), tcp.Addr())}, "us")
 
 	t.Run("gRPC", func(t *testing.T) {
-		callAll(t, dialGRPC(t, mesh.server.Listener.Addr().String()))
+		runGRPCInteropTests(t, dialGRPC(t, mesh.server.Listener.Addr().String()))
 	})
 	t.Run("upload", func(t *testing.T) {
 		r := mesh.request(http.MethodPut, "billing.example.com", "/upload?progress=100000", mesh.ana())
 		r.Body, r.ContentLength = io.NopCloser(io.LimitReader(&zeros{after: -1}, 3<<20)), -1
 		if res := mesh.do(r); !strings.Contains(res.body, `"bytes":3145728,"done":true`) {
-			t.Errorf("%d %.300s", res.StatusCode, res.body)
+			t.Errorf("upload response = %d %.300s, want all 3 MiB received", res.StatusCode, res.body)
 		}
 	})
+
 	dial := func(host, path string) *websocket.Conn {
 		t.Helper()
 		ws, _, err := websocket.Dial(t.Context(), mesh.server.URL+path, &websocket.DialOptions{Host: host,
@@ -231,13 +243,14 @@ allow: [{groups: [okta/finance]}]
 		t.Cleanup(func() { ws.CloseNow() })
 		return ws
 	}
+
 	t.Run("WebSocket", func(t *testing.T) {
 		ws := dial("billing.example.com", "/ws")
 		if err := ws.Write(t.Context(), websocket.MessageText, []byte("hello")); err != nil {
 			t.Fatal(err)
 		}
 		if _, got, err := ws.Read(t.Context()); string(got) != "hello" || err != nil {
-			t.Errorf("%q: %v", got, err)
+			t.Errorf("WebSocket echo = %q (error %v), want \"hello\"", got, err)
 		}
 	})
 	t.Run("TCP", func(t *testing.T) {
@@ -248,20 +261,20 @@ allow: [{groups: [okta/finance]}]
 		go func() { _, _ = io.WriteString(user, "hello") }()
 		got := make([]byte, 5)
 		if _, err := io.ReadFull(user, got); string(got) != "hello" || err != nil {
-			t.Errorf("%q: %v", got, err)
+			t.Errorf("TCP echo = %q (error %v), want \"hello\"", got, err)
 		}
 	})
 }
 
-func TestAnotherNodeServesWhereOneCannot(t *testing.T) {
+func TestRequestsFailOverBetweenNodesAndRegions(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		upstreams string
 		zone      string
 		nodes     string
 		down      string            // a node that cannot be reached
-		state     keyring.NodeState // of all nodes of other regions; default active
-		want      string            // the region whose node has connected to the application; empty: 502
+		state     keyring.NodeState // the state of all far nodes; defaults to active
+		want      string            // the region whose node must connect to the application; if empty, the request must get 502
 	}{
 		"one of two nodes is down": {upstreams: "{url: http://APP, region: us-east}", nodes: "us-1 us-2", down: "us-1",
 			want: "us-east"},
@@ -295,6 +308,7 @@ kind: Zone
 name: shop
 editors: {groups: [okta/shop], hosts: [shop.example.net]}
 `}, strings.Fields(tc.nodes)...)
+
 			mesh.down.Store(&tc.down)
 			if tc.state != "" {
 				mesh.commit(func(c *keyring.Contents) {
@@ -305,42 +319,46 @@ editors: {groups: [okta/shop], hosts: [shop.example.net]}
 					}
 				})
 			}
+
 			for range 10 {
 				r := mesh.request(http.MethodPost, "open.example.com", "/", nil)
 				r.Body, r.ContentLength = io.NopCloser(strings.NewReader("twelve bytes")), 12
 				res := mesh.do(r)
 				if tc.want == "" {
 					if res.StatusCode != http.StatusBadGateway || res.code() != "upstream_unreachable" {
-						t.Fatalf("%d %s", res.StatusCode, res.body)
+						t.Fatalf("response = %d %s, want 502 \"upstream_unreachable\"", res.StatusCode, res.body)
 					}
 					continue
 				}
 				if e := res.echo(t); e.ServedBy != tc.want || e.BodyBytes != 12 {
-					t.Fatalf("by %q, %d bytes", e.ServedBy, e.BodyBytes)
+					t.Fatalf("the request was served through the region %q with a body of %d bytes, want %q and 12",
+						e.ServedBy, e.BodyBytes, tc.want)
 				}
 			}
 		})
 	}
 }
 
-func TestANodeThatCannotBeReachedIsReportedOnce(t *testing.T) {
+func TestUnreachableNodeIsReportedOnceForAllRoutes(t *testing.T) {
 	t.Parallel()
 	mesh := newFarMesh(t, options{routes: strings.ReplaceAll(farRoutesYAML, "http://APP", "http://127.0.0.1:1")}, "us-1", "us-2")
 	down := "us-2"
 	mesh.down.Store(&down)
+
 	for range 10 {
 		for _, host := range []string{"billing", "prefix"} {
 			mesh.get(host+".example.com", "/outside/", mesh.ana())
 		}
 	}
+
 	mesh.passed.Store(int64(time.Minute))
 	if got := mesh.near.FailingUpstreams(); len(got) != 1 || got[0].Route != "billing" || got[0].Upstream != "node://us-2" ||
 		!strings.Contains(got[0].Err.Error(), "us-2 is down") {
-		t.Errorf("reported: %v", got)
+		t.Errorf("failing upstreams = %v, want only node://us-2 on the route billing, with its dial error", got)
 	}
 }
 
-func TestTheUserGetsTheAnswerOfTheOtherRegion(t *testing.T) {
+func TestFarRegionRefusalsAndRenewalsReachClient(t *testing.T) {
 	t.Parallel()
 	mesh := newFarMesh(t, options{routes: farRoutesYAML}, "us")
 	cookie, sid := mesh.signInAs("okta/finance")
@@ -348,17 +366,21 @@ func TestTheUserGetsTheAnswerOfTheOtherRegion(t *testing.T) {
 		c.Revocations[keyring.RevokeSession][sid] = &keyring.Revocation{Kind: keyring.RevokeSession, Value: sid,
 			Revision: mesh.at}
 	}))
+
 	script := mesh.get("billing.example.com", "/", cookie)
 	if script.StatusCode != http.StatusUnauthorized || len(script.Header["X-Iapmesh-Region"]) != 1 ||
 		script.Header.Get("X-Iapmesh-Region") != "us-east" || script.code() != "unauthenticated" ||
 		!strings.Contains(strings.Join(script.Header["Www-Authenticate"], " "), "https://billing.example.com/.iapmesh/sign_in") ||
 		!strings.Contains(script.body, `"request_id":"`+script.Header.Get("X-Request-Id")) {
-		t.Errorf("a script gets %d %v %s", script.StatusCode, script.Header, script.body)
+		t.Errorf("response to a script = %d %v %s, want us-east's 401 \"unauthenticated\" with a sign-in URL and the request ID",
+			script.StatusCode, script.Header, script.body)
 	}
+
 	r := mesh.request(http.MethodGet, "billing.example.com", "/", cookie)
 	r.Header.Set("Accept", browser)
 	if page := mesh.do(r); page.StatusCode != http.StatusFound || page.Header.Get("X-Begun-For") != "billing" {
-		t.Errorf("a person gets %d %v", page.StatusCode, page.Header)
+		t.Errorf("response to a browser = %d %v, want a 302 that begins a sign-in for billing",
+			page.StatusCode, page.Header)
 	}
 
 	mesh.ahead.Store(nil)
@@ -366,18 +388,21 @@ func TestTheUserGetsTheAnswerOfTheOtherRegion(t *testing.T) {
 	r = mesh.request(http.MethodGet, "billing.example.com", "/", cookies[0])
 	r.AddCookie(cookies[1])
 	if res := mesh.do(r); res.StatusCode != http.StatusOK || strings.Count(fmt.Sprint(res.Header["Set-Cookie"]), next) != 1 {
-		t.Errorf("a token is renewed: %d %v", res.StatusCode, res.Header["Set-Cookie"])
+		t.Errorf("response to a renewable token = %d with Set-Cookie %v, want 200 and the new token exactly once",
+			res.StatusCode, res.Header["Set-Cookie"])
 	}
 }
 
-// A stolen proxy can send anything.
-func TestANodeIsBelievedOnlyAboutTheClient(t *testing.T) {
+// A compromised proxy can send anything, so the far node trusts it only for the client's address and the
+// request ID, and authenticates the user itself.
+func TestRelayingNodeIsTrustedOnlyForClientAddress(t *testing.T) {
 	t.Parallel()
-	mesh := newFarMesh(t, options{routes: farRoutesYAML, asking: "192.0.2.0/24"}, "us")
+	mesh := newFarMesh(t, options{routes: farRoutesYAML, ingresses: "192.0.2.0/24"}, "us")
 	client := &http.Transport{DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
 		return mesh.dial(ctx, "us")
 	}}
 	defer client.CloseIdleConnections()
+
 	id := strings.Repeat("0a", 16)
 	for name, tc := range map[string]struct {
 		path, relay string
@@ -403,25 +428,28 @@ func TestANodeIsBelievedOnlyAboutTheClient(t *testing.T) {
 		if tc.cookie != nil {
 			r.AddCookie(tc.cookie)
 		}
+
 		res, err := client.RoundTrip(r)
 		if err != nil {
-			t.Fatalf("%s: %v", name, err)
+			t.Fatalf("%s: the relayed request failed: %v", name, err)
 		}
 		res.Body.Close()
 		if res.StatusCode != tc.want {
-			t.Errorf("%s: %d, want %d", name, res.StatusCode, tc.want)
+			t.Errorf("%s: status = %d, want %d", name, res.StatusCode, tc.want)
 		}
 	}
 }
 
-// It could open routes that are limited to some addresses, by inventing one.
-func TestANodeReachesOnlyItsOwnRoutesInAnotherRegion(t *testing.T) {
+// Otherwise a node could reach routes that are restricted to certain addresses, by forging the client's
+// address.
+func TestNodeCanRelayOnlyRoutesInItsSelector(t *testing.T) {
 	t.Parallel()
 	mesh := newFarMesh(t, options{routes: farRoutesYAML}, "us")
 	client := &http.Transport{DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
 		return mesh.dial(ctx, "us")
 	}}
 	defer client.CloseIdleConnections()
+
 	for selector, want := range map[string]int{"": 200, "prefix": 200, "billing": 421} {
 		mesh.commit(func(c *keyring.Contents) {
 			node := *c.Nodes["eu"]
@@ -436,13 +464,14 @@ func TestANodeReachesOnlyItsOwnRoutesInAnotherRegion(t *testing.T) {
 		}
 		res.Body.Close()
 		if res.StatusCode != want {
-			t.Errorf("a node for %q gets %d, want %d", selector, res.StatusCode, want)
+			t.Errorf("request relayed by a node with the route selector %q: status = %d, want %d",
+				selector, res.StatusCode, want)
 		}
 	}
 }
 
-// Anybody can call an upload gRPC, which shares a connection.
-func TestCallsThatNobodyReadsStopNoOtherRequests(t *testing.T) {
+// Any client can label an upload as gRPC, and gRPC calls share a connection between the nodes.
+func TestUnreadGRPCUploadsDoNotBlockOtherRequests(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -455,6 +484,7 @@ func TestCallsThatNobodyReadsStopNoOtherRequests(t *testing.T) {
 	idle.Start()
 	defer idle.Close()
 	defer close(leave)
+
 	mesh := newFarMesh(t, options{routes: farRoutesYAML + `---
 kind: Route
 name: idle
@@ -462,6 +492,7 @@ hosts: [idle.example.com]
 upstreams: [{url: "` + idle.URL + `", region: us-east}]
 allow: [{anyone: true}]
 `}, "us")
+
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	for range 12 {
@@ -474,7 +505,9 @@ allow: [{anyone: true}]
 			}
 		}()
 	}
-	mesh.eventually("all calls are open", func() bool { return mesh.live.Stats(nil).Streams >= 24 }) // on both nodes
+
+	// Each of the 12 calls counts on both nodes.
+	mesh.eventually("all calls are open", func() bool { return mesh.live.Stats(nil).Streams >= 24 })
 	for i := range 100 {
 		ctx, cancel := context.WithTimeout(t.Context(), patience/4)
 		defer cancel()
@@ -482,13 +515,13 @@ allow: [{anyone: true}]
 		r.Body, r.ContentLength = io.NopCloser(io.LimitReader(&zeros{after: -1}, 60<<10)), 60<<10
 		res, err := mesh.server.Client().Transport.RoundTrip(r)
 		if err != nil {
-			t.Fatalf("request %d: %v", i, err)
+			t.Fatalf("request %d alongside the stalled uploads failed: %v", i, err)
 		}
 		res.Body.Close()
 	}
 }
 
-func TestACertificateCountsOnlyInTheRegionThatSeesIt(t *testing.T) {
+func TestClientCertificateIsValidOnlyInRegionThatVerifiesIt(t *testing.T) {
 	t.Parallel()
 	bundle, issue := svids(t)
 	mesh := newFarMesh(t, options{routes: strings.Replace(`---
@@ -508,6 +541,7 @@ hosts: [both.example.com]
 upstreams: [{url: http://127.0.0.1:1, region: us-east}, {url: http://APP}]
 allow: [{services: [invoicer]}]
 `, "KEYS", bundle, 1)}, "us")
+
 	shown := issue("/invoicer", time.Now().Add(-time.Minute), time.Hour)
 	for host, want := range map[string]int{"there.example.com": http.StatusMisdirectedRequest, "both.example.com": http.StatusOK} {
 		r := httptest.NewRequestWithContext(t.Context(), http.MethodGet, "https://"+host+"/", nil)
@@ -515,7 +549,7 @@ allow: [{services: [invoicer]}]
 		res := httptest.NewRecorder()
 		mesh.server.Config.Handler.ServeHTTP(res, r)
 		if res.Code != want {
-			t.Errorf("%s: %d %s", host, res.Code, res.Body)
+			t.Errorf("%s: response = %d %s, want status %v", host, res.Code, res.Body, want)
 		}
 	}
 }
@@ -528,6 +562,7 @@ func TestAffinityHoldsInAnotherRegion(t *testing.T) {
 		defer s.Close()
 		upstreams = append(upstreams, fmt.Sprintf("{url: %q, region: us-east}", s.URL))
 	}
+
 	mesh := newFarMesh(t, options{routes: `---
 kind: Route
 name: chat
@@ -536,14 +571,16 @@ affinity: true
 upstreams: [` + strings.Join(upstreams, ", ") + `]
 allow: [{anyone: true}]
 `}, "us-1", "us-2")
+
 	first := mesh.get("chat.example.com", "/", nil)
 	if len(first.Cookies()) != 1 {
-		t.Fatalf("cookies: %v", first.Header["Set-Cookie"])
+		t.Fatalf("Set-Cookie = %v, want one affinity cookie", first.Header["Set-Cookie"])
 	}
 	for range 20 {
 		if next := mesh.get("chat.example.com", "/", first.Cookies()[0]); next.body != first.body ||
 			len(next.Cookies()) != 0 {
-			t.Fatalf("%s, not %s; cookies: %v", next.body, first.body, next.Header["Set-Cookie"])
+			t.Fatalf("the request went to instance %s, want %s; Set-Cookie = %v, want none",
+				next.body, first.body, next.Header["Set-Cookie"])
 		}
 	}
 }

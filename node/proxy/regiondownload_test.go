@@ -30,22 +30,22 @@ func TestSlowDownloadsFromAnotherRegionAreShed(t *testing.T) {
 	for range 6 {
 		r, _ := http.NewRequestWithContext(ctx, http.MethodGet, "https://"+mesh.address+"/download", nil)
 		r.Host = "far.example.com"
-		mesh.client.RoundTrip(r) // nobody reads the response
+		mesh.client.RoundTrip(r) // the response is deliberately never read
 	}
 	admit()
 
 	mesh.eventually("a download is shed", func() bool {
-		return slices.ContainsFunc(mesh.kind(audit.KindOutcome, 1), func(r audit.Record) bool {
+		return slices.ContainsFunc(mesh.awaitRecords(audit.KindOutcome, 1), func(r audit.Record) bool {
 			return r.Reason == peerpool.ErrShed.Error()
 		})
 	})
 	if refusal := mesh.post(ctx, uploadKind{route: "other"}, nil); refusal != "" {
-		t.Errorf("another route got %q", refusal)
+		t.Errorf("a request to another route was refused with %q, want it served", refusal)
 	}
 	if got := warningTexts(mesh.front); !strings.Contains(got, "slow clients") {
-		t.Errorf("warnings: %q", got)
+		t.Errorf("warnings = %q, want one about slow clients", got)
 	}
 
 	cancel()
-	mesh.releasesAll(mesh.front, memory)
+	mesh.waitForFreeMemory(mesh.front, memory)
 }

@@ -11,8 +11,9 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/tier"
 )
 
-// One connection between two nodes takes 250 requests.
-func TestManyRequestsToAnotherRegionAtOnce(t *testing.T) {
+// One connection between two nodes carries at most 250 concurrent requests, so 600 need several
+// connections.
+func TestConcurrentRequestsToAnotherRegionExceedOneConnection(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -28,6 +29,7 @@ func TestManyRequestsToAnotherRegionAtOnce(t *testing.T) {
 		case <-r.Context().Done():
 		}
 	})}, "us")
+
 	var users sync.WaitGroup
 	for i := range all {
 		users.Go(func() {
@@ -41,23 +43,24 @@ func TestManyRequestsToAnotherRegionAtOnce(t *testing.T) {
 				return
 			}
 			if res.Body.Close(); res.StatusCode != http.StatusOK {
-				t.Errorf("%d", res.StatusCode)
+				t.Errorf("status of a concurrent request = %d, want 200", res.StatusCode)
 			}
 		})
 	}
 	users.Wait()
 }
 
-func TestNoRequestFailsWhenANodeOfTheOtherRegionStops(t *testing.T) {
+func TestNoRequestFailsWhenFarNodeStops(t *testing.T) {
 	t.Parallel()
 	mesh := newFarMesh(t, options{routes: farRoutesYAML}, "us-1", "us-2")
-	over := make(chan struct{})
+
+	done := make(chan struct{})
 	var users sync.WaitGroup
 	for range 4 {
 		users.Go(func() {
 			for {
 				select {
-				case <-over:
+				case <-done:
 					return
 				default:
 				}
@@ -69,15 +72,16 @@ func TestNoRequestFailsWhenANodeOfTheOtherRegionStops(t *testing.T) {
 					return
 				}
 				if res.Body.Close(); res.StatusCode != http.StatusOK {
-					t.Errorf("%d", res.StatusCode)
+					t.Errorf("status of a request while a far node stops = %d, want 200", res.StatusCode)
 				}
 			}
 		})
 	}
+
 	mesh.stop()
 	for range 20 {
 		mesh.get("prefix.example.com", "/outside/", nil).echo(t)
 	}
-	close(over)
+	close(done)
 	users.Wait()
 }

@@ -18,7 +18,7 @@ func farProxy(name, region string, silent bool) *keyring.Node {
 		State: keyring.NodeActive, Silent: silent}
 }
 
-func TestSilentProxiesGetNoRequestsAndHaveNoSeries(t *testing.T) {
+func TestSilentProxiesGetNoRequestsOrMetrics(t *testing.T) {
 	t.Parallel()
 	mesh := newFarMesh(t, options{routes: farRoutesYAML}, "us")
 	cfg, registry := mesh.cfg, prometheus.NewRegistry()
@@ -28,11 +28,13 @@ func TestSilentProxiesGetNoRequestsAndHaveNoSeries(t *testing.T) {
 		t.Fatal(err)
 	}
 	mesh.server.Config.Handler = near
+
 	series := func() (names []string) {
 		t.Helper()
 		if res := mesh.get("prefix.example.com", "/outside/", nil); res.StatusCode != http.StatusOK {
-			t.Fatal(res.Status)
+			t.Fatalf("status = %s, want 200", res.Status)
 		}
+
 		families, err := registry.Gather()
 		if err != nil {
 			t.Fatal(err)
@@ -46,19 +48,21 @@ func TestSilentProxiesGetNoRequestsAndHaveNoSeries(t *testing.T) {
 		}
 		return names
 	}
+
 	for _, step := range []struct {
 		silent bool
 		want   []string
 	}{{true, []string{"node://us"}}, {false, []string{"node://old", "node://us"}}, {true, []string{"node://us"}}} {
 		mesh.commit(func(c *keyring.Contents) { c.Nodes["old"] = farProxy("old", "us-east", step.silent) })
 		if got := series(); !slices.Equal(got, step.want) {
-			t.Errorf("silent: %t: series %v", step.silent, got)
+			t.Errorf("node \"old\" is silent = %t: upstreams in iapmesh_upstream_healthy = %v, want %v",
+				step.silent, got, step.want)
 		}
 	}
 }
 
-// BenchmarkPlanAfterAJoin is what the first request waits for after a proxy has joined, in a mesh of 5,000
-// proxies in 200 regions with 500 routes that each lead to 20 regions.
+// BenchmarkPlanAfterAJoin measures the plan update that the first request waits for after a proxy joins.
+// The mesh has 5,000 proxies in 200 regions, and 500 routes that each have upstreams in 20 regions.
 func BenchmarkPlanAfterAJoin(b *testing.B) {
 	var routes strings.Builder
 	for i := range 500 {
@@ -67,6 +71,7 @@ func BenchmarkPlanAfterAJoin(b *testing.B) {
 			fmt.Fprintf(&routes, "- {url: 'http://APP', region: r%d}\n", (i+10*j)%200)
 		}
 	}
+
 	mesh := newFarMesh(b, options{routes: routes.String()})
 	last := mesh.commit(func(c *keyring.Contents) {
 		for i := range 5000 {
@@ -74,6 +79,7 @@ func BenchmarkPlanAfterAJoin(b *testing.B) {
 			c.Nodes[name] = farProxy(name, fmt.Sprint("r", i%200), false)
 		}
 	})
+
 	mesh.near.PlanFor(last)
 	for i := 0; b.Loop(); i++ {
 		b.StopTimer()
@@ -87,20 +93,22 @@ func BenchmarkPlanAfterAJoin(b *testing.B) {
 	}
 }
 
-func TestAPlanStaysWhenProxiesComeAndGo(t *testing.T) {
+func TestPlanIsReusedWhenProxiesJoinAndLeave(t *testing.T) {
 	t.Parallel()
 	mesh := newFarMesh(t, options{routes: farRoutesYAML}, "us")
 	older := mesh.views.Load()
 	first := mesh.near.PlanFor(older)
+
 	view := mesh.commit(func(c *keyring.Contents) {
 		c.Nodes["us-2"], c.Nodes["ap"] = farProxy("us-2", "us-east", false), farProxy("ap", "ap-south", false)
 		delete(c.Nodes, "us")
 	})
 	if mesh.near.PlanFor(view) != first {
-		t.Error("the plan was made anew")
+		t.Error("PlanFor rebuilt the plan after proxies changed, want the same plan")
 	}
-	mesh.near.PlanFor(older) // by a request that is late
+
+	mesh.near.PlanFor(older) // as a late request with an older view would
 	if got := mesh.near.Targets(); len(got) != 1 || got[0].Config.Node != "us-2" {
-		t.Errorf("targets: %+v", got)
+		t.Errorf("targets = %+v, want only the node us-2", got)
 	}
 }

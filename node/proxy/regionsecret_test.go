@@ -7,7 +7,8 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// storeSecrets replaces all secrets by those of one name, by recipient group.
+// storeSecrets replaces all secrets with copies of the named secret. values maps each recipient group to
+// its value.
 func (mesh *testMesh) storeSecrets(name string, values map[string]string) {
 	mesh.commit(func(c *keyring.Contents) {
 		c.Secrets = map[string]*keyring.Secret{}
@@ -25,11 +26,12 @@ hosts: [orders.example.com]
 allow: [{anyone: true}]
 `
 
-func TestTheProxyOfTheApplicationAddsTheSecretOfItsRegion(t *testing.T) {
+func TestUpstreamRegionProxyAddsItsRegionalSecret(t *testing.T) {
 	t.Parallel()
 	mesh := newFarMesh(t, options{routes: ordersYAML + `upstreams: [{url: http://APP, region: us-east}]
 secret_headers: {X-Token: orders}
 `}, "us")
+
 	const us = "assert/us-east/_"
 	for want, values := range map[string]map[string]string{
 		"only of us-east": {us: "only of us-east"},
@@ -41,16 +43,17 @@ secret_headers: {X-Token: orders}
 		res := mesh.get("orders.example.com", "/", nil)
 		if want == "" {
 			if res.code() != "no_secret" {
-				t.Errorf("with %v: %d %s", values, res.StatusCode, res.body)
+				t.Errorf("with the secrets %v: response = %d %s, want the code \"no_secret\"", values, res.StatusCode, res.body)
 			}
 		} else if got := http.Header(res.echo(t).Headers).Get("X-Token"); got != want {
-			t.Errorf("with %v the application got %q, want %q", values, got, want)
+			t.Errorf("with the secrets %v: X-Token at the application = %q, want %q", values, got, want)
 		}
 	}
 }
 
-// The request is meant for the proxy of us-east, which is down. ap-south has no proxy, so this node connects.
-func TestFailoverFromANodeToAnApplicationAddsTheSecrets(t *testing.T) {
+// The request is first sent to the proxy in us-east, which is down. ap-south has no proxy, so the near node
+// connects to that upstream itself.
+func TestFailoverToDirectUpstreamAddsSecretHeaders(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct{ group, value, want string }{
 		"it has the secret":      {"assert/eu-west/_", "deploy", "deploy"},
@@ -64,15 +67,17 @@ upstreams: [{url: http://APP, region: us-east, weight: 100}, {url: http://APP, r
 `}, "us")
 			mesh.down.Store(new("us"))
 			mesh.storeSecrets("orders", map[string]string{tc.group: tc.value})
+
 			r := mesh.request(http.MethodGet, "orders.example.com", "/", nil)
 			r.Header.Set("Impersonate-User", "root")
 			res := mesh.do(r)
 			if tc.want == "" {
 				if res.StatusCode == http.StatusOK {
-					t.Errorf("the application got %s", res.body)
+					t.Errorf("the request was forwarded without a usable secret, want it refused; the application received %s",
+						res.body)
 				}
 			} else if got := http.Header(res.echo(t).Headers).Get("Impersonate-User"); got != tc.want {
-				t.Errorf("the application got %q", got)
+				t.Errorf("Impersonate-User at the application = %q, want %q", got, tc.want)
 			}
 		})
 	}

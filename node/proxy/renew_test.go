@@ -12,7 +12,9 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-// renewable is a browser whose token is of an age, and a renewal that has ended with err, or with a new token.
+// renewable returns the cookies of a browser whose session token has the given age. It also prepares a
+// finished renewal of that session, which has failed with err or, if err is nil, has produced the token
+// next.
 func (mesh *testMesh) renewable(age time.Duration, err error, groups ...string) (
 	cookies []*http.Cookie, next string,
 ) {
@@ -20,6 +22,7 @@ func (mesh *testMesh) renewable(age time.Duration, err error, groups ...string) 
 	if groups == nil {
 		groups = []string{"okta/finance"}
 	}
+
 	mint := func(age time.Duration) (string, *session.Session) {
 		minter := session.NewMinter(mesh.keys, func() time.Time { return time.Now().Add(-age) })
 		token, s, mintErr := minter.Mint(mesh.views.Load(), session.Grant{ID: "S1", Host: "billing.example.com",
@@ -29,6 +32,7 @@ func (mesh *testMesh) renewable(age time.Duration, err error, groups ...string) 
 		}
 		return token, s
 	}
+
 	old, _ := mint(age)
 	next, renewed := mint(0)
 	n := session.NewRenewal()
@@ -36,44 +40,47 @@ func (mesh *testMesh) renewable(age time.Duration, err error, groups ...string) 
 		next, renewed = "", nil
 	}
 	n.Finish(next, renewed, err)
+
 	mesh.signIn.mu.Lock()
 	defer mesh.signIn.mu.Unlock()
 	mesh.signIn.renewals = map[string]*session.Renewal{"S1": n}
+
 	written := httptest.NewRecorder()
-	session.WriteCookie(written, old, time.Hour) // several where it is long
+	session.WriteCookie(written, old, time.Hour) // a long token is split into several cookies
 	return append(written.Result().Cookies(), &http.Cookie{Name: session.RenewalCookie, Value: "S1.secret"}), next
 }
 
-func TestATokenIsRenewedWithoutTheUserNoticing(t *testing.T) {
+func TestSessionTokenIsRenewedTransparently(t *testing.T) {
 	t.Parallel()
-	over := fault.New(fault.Unauthenticated, "the sign-in is over")
-	down := fault.New(fault.Unavailable, "no leader")
+	signInEnded := fault.New(fault.Unauthenticated, "the sign-in is over")
+	noLeader := fault.New(fault.Unavailable, "no leader")
+
 	for name, tc := range map[string]struct {
-		age      time.Duration // of the token, which lasts an hour
+		age      time.Duration // age of the token, which is valid for an hour
 		err      error
 		method   string
 		navigate bool
 		cache    string // Cache-Control of the application
 		want     int
-		cookie   bool // the answer has a new token
+		cookie   bool // whether the response sets a new token
 	}{
 		"young":                          {10 * time.Minute, nil, "GET", true, "", 200, false},
 		"past the middle":                {40 * time.Minute, nil, "GET", true, "", 200, true},
-		"past the middle, no leader":     {40 * time.Minute, down, "GET", true, "", 200, false},
+		"past the middle, no leader":     {40 * time.Minute, noLeader, "GET", true, "", 200, false},
 		"for a shared cache":             {40 * time.Minute, nil, "GET", true, "public, max-age=60", 200, false},
 		"for a shared cache, by s-max":   {40 * time.Minute, nil, "GET", true, "S-MaxAge=60", 200, false},
 		"nearly over":                    {58 * time.Minute, nil, "POST", false, "", 200, true},
 		"over":                           {3 * time.Hour, nil, "GET", true, "", 200, true},
 		"over, a form is sent":           {3 * time.Hour, nil, "POST", true, "", 200, true},
-		"over, and so is the sign-in":    {3 * time.Hour, over, "POST", true, "", 401, false},
-		"over, and no leader":            {3 * time.Hour, down, "GET", false, "", 503, false},
-		"over, no leader, a form":        {3 * time.Hour, down, "POST", true, "", 503, false},
-		"over, no leader, a link":        {3 * time.Hour, down, "GET", true, "", 302, false},
+		"over, and so is the sign-in":    {3 * time.Hour, signInEnded, "POST", true, "", 401, false},
+		"over, and no leader":            {3 * time.Hour, noLeader, "GET", false, "", 503, false},
+		"over, no leader, a form":        {3 * time.Hour, noLeader, "POST", true, "", 503, false},
+		"over, no leader, a link":        {3 * time.Hour, noLeader, "GET", true, "", 302, false},
 		"over, and the leader is busy":   {3 * time.Hour, fault.New(fault.Exhausted, "busy"), "GET", false, "", 503, false},
-		"the sign-in is over, a link":    {40 * time.Minute, over, "GET", true, "", 302, false},
-		"the sign-in is over, a script":  {40 * time.Minute, over, "GET", false, "", 200, false},
-		"the sign-in is over, a form":    {40 * time.Minute, over, "POST", true, "", 200, false},
-		"over, and the provider decides": {3 * time.Hour, over, "GET", true, "", 302, false},
+		"the sign-in is over, a link":    {40 * time.Minute, signInEnded, "GET", true, "", 302, false},
+		"the sign-in is over, a script":  {40 * time.Minute, signInEnded, "GET", false, "", 200, false},
+		"the sign-in is over, a form":    {40 * time.Minute, signInEnded, "POST", true, "", 200, false},
+		"over, and the provider decides": {3 * time.Hour, signInEnded, "GET", true, "", 302, false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -83,52 +90,62 @@ func TestATokenIsRenewedWithoutTheUserNoticing(t *testing.T) {
 				}
 			})})
 			cookies, next := mesh.renewable(tc.age, tc.err)
+
 			r := mesh.request(tc.method, "billing.example.com", "/", cookies[0])
 			r.AddCookie(cookies[1])
 			if tc.navigate {
 				r.Header.Set("Accept", browser)
 			}
+
 			res := mesh.do(r)
 			if res.StatusCode != tc.want {
-				t.Fatalf("%d %s, want %d", res.StatusCode, res.body, tc.want)
+				t.Fatalf("status = %d (body %s), want %d", res.StatusCode, res.body, tc.want)
 			}
+
 			set := strings.Join(res.Header["Set-Cookie"], "\n")
 			if got := next != "" && strings.Contains(set, next); got != tc.cookie || !tc.cookie && set != "" {
-				t.Errorf("Set-Cookie %q, want a new token: %v", set, tc.cookie)
+				t.Errorf("Set-Cookie = %q, want a new token: %v (and no cookie otherwise)", set, tc.cookie)
 			}
 		})
 	}
 }
 
-// Whoever is revoked waits for no leader, and gets no new token from one that has not heard of it.
-func TestARevokedSessionIsNotRenewed(t *testing.T) {
+// A revoked session is refused without waiting for the leader, and gets no new token from a leader that
+// does not know about the revocation yet.
+func TestRevokedSessionIsNotRenewed(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
 	cookies, _ := mesh.renewable(10*time.Minute, nil)
 	mesh.revoke("S1")
+
 	r := mesh.request(http.MethodGet, "billing.example.com", "/", cookies[0])
 	r.AddCookie(cookies[1])
 	if res := mesh.do(r); res.StatusCode != http.StatusUnauthorized || res.Header.Get("Set-Cookie") != "" {
-		t.Errorf("%d, Set-Cookie %q", res.StatusCode, res.Header.Get("Set-Cookie"))
+		t.Errorf("revoked session: status %d, Set-Cookie %q; want 401 and no cookie",
+			res.StatusCode, res.Header.Get("Set-Cookie"))
 	}
 }
 
-func TestWhoMustSignInAgainIsToldHow(t *testing.T) {
+func TestUnauthorizedResponseExplainsHowToSignIn(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
+
 	save := mesh.request(http.MethodPost, "billing.example.com", "/save", nil)
 	save.Header.Set("Origin", "https://billing.example.com")
 	script := mesh.do(save)
 	if script.StatusCode != http.StatusUnauthorized || !strings.Contains(script.Header.Get("WWW-Authenticate"),
 		`form-action="https://billing.example.com/.iapmesh/sign_in"`) ||
 		!strings.Contains(script.body, `"sign_in":"https://billing.example.com/.iapmesh/sign_in"`) {
-		t.Errorf("a script gets %d %v %s", script.StatusCode, script.Header, script.body)
+		t.Errorf("response to a script: status %d, headers %v, body %s; want 401 with the sign-in URL in WWW-Authenticate and in the body",
+			script.StatusCode, script.Header, script.body)
 	}
+
 	form := mesh.request(http.MethodPost, "billing.example.com", "/save", nil)
 	form.Header.Set("Accept", browser)
 	if page := mesh.do(form); page.StatusCode != http.StatusUnauthorized ||
 		!strings.Contains(page.body, `target="_blank"`) {
-		t.Errorf("a form gets %d %s", page.StatusCode, page.body)
+		t.Errorf("response to a form: status %d, body %s; want 401 with a link that opens a new tab",
+			page.StatusCode, page.body)
 	}
 }
 
@@ -140,7 +157,7 @@ func TestUncheckedSessionIsNotReportedAsEnded(t *testing.T) {
 		time.Minute:      http.StatusUnauthorized, // only a new sign-in helps
 	} {
 		start := func(http2 bool) (*testMesh, string) {
-			mesh := newTestMesh(t, options{routes: askRoutes, asking: "127.0.0.0/8", http2: http2,
+			mesh := newTestMesh(t, options{routes: askRoutes, ingresses: "127.0.0.0/8", http2: http2,
 				age: func() (time.Duration, bool) { return outage, true }})
 			cookies, _ := mesh.renewable(3*time.Hour, fault.New(fault.Unavailable, "no leader"))
 			return mesh, cookies[0].Name + "=" + cookies[0].Value + "; " + cookies[1].String()
@@ -150,7 +167,8 @@ func TestUncheckedSessionIsNotReportedAsEnded(t *testing.T) {
 			retryable := res.Header.Get("Retry-After") != ""
 			if res.StatusCode != want || retryable != (want == http.StatusServiceUnavailable) ||
 				!strings.Contains(res.body, "cannot be checked") || res.Header.Get("Set-Cookie") != "" {
-				t.Errorf("%s after %s: %d %v %s", client, outage, res.StatusCode, res.Header, res.body)
+				t.Errorf("%s after an outage of %s: status %d, headers %v, body %s; want %d with \"cannot be checked\", no cookie, and Retry-After only with 503",
+					client, outage, res.StatusCode, res.Header, res.body, want)
 			}
 		}
 
@@ -171,14 +189,14 @@ func TestUncheckedSessionIsNotReportedAsEnded(t *testing.T) {
 		}
 
 		withCookies := map[string]string{"Cookie": cookies}
-		check("nginx", mesh.ask(byURL(http.MethodGet, host, "/"), nil, withCookies))
-		check("Traefik", mesh.ask(byParts(http.MethodGet, host, "/"), nil, withCookies))
-		if res := mesh.ask(byParts(http.MethodGet, "logs.example.com", "/"), nil, withCookies); res.StatusCode/100 != 2 {
-			t.Errorf("a public route after %s: status %d", outage, res.StatusCode)
+		check("nginx", mesh.forwardAuth(byURL(http.MethodGet, host, "/"), nil, withCookies))
+		check("Traefik", mesh.forwardAuth(byParts(http.MethodGet, host, "/"), nil, withCookies))
+		if res := mesh.forwardAuth(byParts(http.MethodGet, "logs.example.com", "/"), nil, withCookies); res.StatusCode/100 != 2 {
+			t.Errorf("public route after an outage of %s: status %d, want 2xx", outage, res.StatusCode)
 		}
 
 		mesh, cookies = start(true)
-		if got := status(mesh.envoyAsks(http.MethodGet, host, "/", false, "cookie: "+cookies)); got != want {
+		if got := envoyStatus(mesh.envoyAuthCheck(http.MethodGet, host, "/", false, "cookie: "+cookies)); got != want {
 			t.Errorf("Envoy after %s: status %d, want %d", outage, got, want)
 		}
 	}

@@ -37,17 +37,19 @@ func repostRoutes() string {
 
 const (
 	samlForm = "SAMLResponse=secret%2B&RelayState=%2F"
-	// fromProvider are the headers with which Chromium posts the form of another site.
+	// fromProvider holds the headers that Chromium sends when it posts a cross-site form.
 	fromProvider = "Origin: https://sso.example.org\nSec-Fetch-Site: cross-site\nSec-Fetch-Mode: navigate\n" +
 		"Sec-Fetch-Dest: document\nContent-Type: application/x-www-form-urlencoded\nAccept: text/html\n"
 )
 
-// postForm posts to host/path as the provider's page does. Headers replace that page's, or remove them.
+// postForm posts a form to address (host/path) like a page of the identity provider. Each line of headers
+// overrides a default header, or removes it if the value is empty.
 func (mesh *testMesh) postForm(address, headers, body string, cookie *http.Cookie) response {
 	mesh.t.Helper()
 	host, path, _ := strings.Cut(address, "/")
 	r := mesh.request(http.MethodPost, host, "/"+path, cookie)
 	r.Body, r.ContentLength = io.NopCloser(strings.NewReader(body)), int64(len(body))
+
 	for line := range strings.Lines(fromProvider + headers) {
 		name, value, _ := strings.Cut(strings.TrimSpace(line), ":")
 		r.Header.Del(name)
@@ -65,19 +67,20 @@ func TestTrustedFormIsPostedAgain(t *testing.T) {
 		res := mesh.postForm(address, "", samlForm, nil)
 		form := `<form method="post">` + "\n" + `<input type="hidden" name="SAMLResponse" value="secret+">`
 		if res.code() != "repost" || !strings.Contains(res.body, form) {
-			t.Fatalf("%s: %s: %s", address, res.code(), res.body)
+			t.Fatalf("%s: response code %q, body %s; want repost with the original form", address, res.code(), res.body)
 		}
 		h := res.Header
 		if !strings.Contains(h.Get("Content-Security-Policy"), "frame-ancestors 'none'") ||
 			h.Get("Cache-Control") != "no-store" || strings.Contains(h.Get("Www-Authenticate"), "Basic") {
-			t.Errorf("%s: %v", address, h)
+			t.Errorf("%s: response headers = %v, want frame-ancestors 'none', Cache-Control no-store and no Basic challenge",
+				address, h)
 		}
 
 		host, _, _ := strings.Cut(address, "/")
 		own := "Sec-Fetch-Site: same-origin\nOrigin: https://" + host
 		got := mesh.postForm(address, own, samlForm, mesh.ana()).echo(t)
 		if got.BodyBytes != int64(len(samlForm)) {
-			t.Errorf("%s: the application got %d bytes", address, got.BodyBytes)
+			t.Errorf("%s: the application got %d bytes, want %d", address, got.BodyBytes, len(samlForm))
 		}
 	}
 
@@ -86,7 +89,7 @@ func TestTrustedFormIsPostedAgain(t *testing.T) {
 	record := mesh.refused.records[0]
 	if record.Route != "wiki" || !strings.Contains(record.Reason, "https://sso.example.org") ||
 		strings.Contains(fmt.Sprint(record), "secret") {
-		t.Errorf("recorded %+v", record)
+		t.Errorf("audit record = %+v, want route wiki, the origin in the reason, and no form values", record)
 	}
 }
 
@@ -123,12 +126,13 @@ func TestOnlyTrustedFormsArePostedAgain(t *testing.T) {
 		res := mesh.postForm(tc.address, tc.headers, samlForm, nil)
 		if res.code() != tc.code || !strings.Contains(html.UnescapeString(res.body), tc.text) ||
 			strings.Contains(res.body, "secret") != (tc.code == "repost") {
-			t.Errorf("%s: %d %q, want %q with %q", name, res.StatusCode, res.code(), tc.code, tc.text)
+			t.Errorf("%s: status %d, code %q; want code %q with %q in the body, and the form values only in a repost",
+				name, res.StatusCode, res.code(), tc.code, tc.text)
 		}
 	}
 }
 
-// The route also trusts its own host, by a wildcard.
+// The second post is same-origin. A wildcard in trusted_origins also matches the route's own host.
 func TestSecondPostWithoutSessionOffersSignIn(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: repostRoutes()})
@@ -139,28 +143,30 @@ func TestSecondPostWithoutSessionOffersSignIn(t *testing.T) {
 		host, _, _ := strings.Cut(address, "/")
 		res := mesh.postForm(address, "Sec-Fetch-Site: same-origin\nOrigin: https://"+host, samlForm, nil)
 		if res.code() != "unauthenticated" || !strings.Contains(res.body, link) {
-			t.Errorf("%s: %s: %s", address, res.code(), res.body)
+			t.Errorf("%s: response code %q, body %s; want unauthenticated with the link %s",
+				address, res.code(), res.body, link)
 		}
 	}
 }
 
-func TestFormSizes(t *testing.T) {
+func TestRepostedFormIsLimitedToOneMiB(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: repostRoutes(), http2: true})
 	value := strings.Repeat("x", 1<<20-2)
-	for range 10 { // more than one source may hold at once
+	for range 10 { // more forms than one source address may have in flight at once
 		if res := mesh.postForm("wiki.example.com/acs", "", "a="+value, nil); !strings.Contains(res.body, value) {
-			t.Fatalf("a form of 1 MiB gets %d %s", res.StatusCode, res.code())
+			t.Fatalf("form of 1 MiB: status %d, code %q; want a page that contains the form", res.StatusCode, res.code())
 		}
 	}
 
 	res := mesh.postForm("wiki.example.com/acs", "", "ab="+value, nil)
 	if res.StatusCode != http.StatusRequestEntityTooLarge || !strings.Contains(res.body, "1 MiB") {
-		t.Errorf("a larger form gets %d %s", res.StatusCode, res.code())
+		t.Errorf("form larger than 1 MiB: status %d, code %q; want 413 that names the limit", res.StatusCode, res.code())
 	}
 }
 
-// beginForm announces a form of 1 MiB, and returns the connection when the proxy asks for it or refuses it.
+// beginForm sends only the headers of a 1 MiB form, with Expect: 100-continue. It returns the status with
+// which the proxy accepts or refuses the body, and a reader for further responses.
 func (mesh *testMesh) beginForm(host string) (status int, responses *bufio.Reader) {
 	mesh.t.Helper()
 	conn, err := net.Dial("tcp", mesh.server.Listener.Addr().String())
@@ -189,7 +195,7 @@ func TestWaitingFormsAreLimited(t *testing.T) {
 			want = http.StatusServiceUnavailable
 		}
 		if status, _ := mesh.beginForm("wiki.example.com"); status != want {
-			t.Fatalf("form %d gets %d, want %d", i+1, status, want)
+			t.Fatalf("status of pending form %d = %d, want %d", i+1, status, want)
 		}
 	}
 
@@ -207,14 +213,14 @@ func TestSlowFormTimesOut(t *testing.T) {
 	}
 	defer res.Body.Close()
 	if res.StatusCode != http.StatusRequestTimeout {
-		t.Errorf("got %s", res.Status)
+		t.Errorf("status of a form whose body never arrives = %s, want 408", res.Status)
 	}
 }
 
-// An ingress does not send the form, and takes any 2xx for permission to forward it.
+// An ingress does not pass the form to the proxy, and treats any 2xx response as permission to forward it.
 func TestFormBehindIngressIsRefused(t *testing.T) {
 	t.Parallel()
-	mesh := newTestMesh(t, options{routes: repostRoutes(), asking: "127.0.0.0/8", http2: true})
+	mesh := newTestMesh(t, options{routes: repostRoutes(), ingresses: "127.0.0.0/8", http2: true})
 	lines := strings.Split(strings.TrimSpace(fromProvider), "\n")
 	headers := map[string]string{}
 	for _, line := range lines {
@@ -223,20 +229,21 @@ func TestFormBehindIngressIsRefused(t *testing.T) {
 	}
 
 	for _, describe := range []func(method, host, uri string) map[string]string{byURL, byParts} {
-		res := mesh.ask(describe(http.MethodPost, "wiki.example.com", "/acs"), nil, headers)
+		res := mesh.forwardAuth(describe(http.MethodPost, "wiki.example.com", "/acs"), nil, headers)
 		if res.StatusCode != http.StatusForbidden || !strings.Contains(res.body, "behind an ingress") {
-			t.Errorf("got %d: %s", res.StatusCode, res.body)
+			t.Errorf("form behind an ingress: status %d, body %s; want 403 with \"behind an ingress\"",
+				res.StatusCode, res.body)
 		}
-		res = mesh.ask(describe(http.MethodPost, "wiki.example.com", "/public"), nil, headers)
+		res = mesh.forwardAuth(describe(http.MethodPost, "wiki.example.com", "/public"), nil, headers)
 		if res.StatusCode != http.StatusOK {
-			t.Errorf("a public path gets %d", res.StatusCode)
+			t.Errorf("status of a public path = %d, want 200", res.StatusCode)
 		}
 	}
 
-	answer := mesh.envoyAsks(http.MethodPost, "wiki.example.com", "/acs", true, lines...)
+	answer := mesh.envoyAuthCheck(http.MethodPost, "wiki.example.com", "/acs", true, lines...)
 	body := answer.GetDeniedResponse().GetBody()
-	if status(answer) != http.StatusForbidden || !strings.Contains(body, "behind an ingress") {
-		t.Errorf("Envoy gets %d: %s", status(answer), body)
+	if envoyStatus(answer) != http.StatusForbidden || !strings.Contains(body, "behind an ingress") {
+		t.Errorf("form behind Envoy: status %d, body %s; want 403 with \"behind an ingress\"", envoyStatus(answer), body)
 	}
 }
 
@@ -245,12 +252,12 @@ func TestFormForAnotherRegionIsPostedAgain(t *testing.T) {
 	routes := strings.ReplaceAll(repostRoutes(), `"http://APP"`, `"http://APP", region: us-east`)
 	mesh := newFarMesh(t, options{routes: routes}, "us")
 	if res := mesh.postForm("wiki.example.com/acs", "", samlForm, nil); res.code() != "repost" {
-		t.Fatalf("got %d %s", res.StatusCode, res.code())
+		t.Fatalf("cross-site form: status %d, code %q; want repost", res.StatusCode, res.code())
 	}
 
 	own := "Sec-Fetch-Site: same-origin\nOrigin: https://wiki.example.com"
 	got := mesh.postForm("wiki.example.com/acs", own, samlForm, mesh.ana()).echo(t)
 	if got.ServedBy != "us-east" || got.BodyBytes != int64(len(samlForm)) {
-		t.Errorf("the application got %+v", got)
+		t.Errorf("the application got %+v, want the whole form served by us-east", got)
 	}
 }

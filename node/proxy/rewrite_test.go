@@ -7,7 +7,8 @@ import (
 	"testing"
 )
 
-// Each route is one setting of host. NAME:PORT is the application's address, too.
+// hostsYAML has one route for each form of the host setting. app.Corp.localhost:PORT is another address of
+// the test application.
 const hostsYAML = `---
 kind: Route
 name: usual
@@ -30,25 +31,26 @@ host: grafana.corp.example
 allow: [{anyone: true}]
 `
 
-func TestAnApplicationGetsTheHostOfItsRoute(t *testing.T) {
+func TestUpstreamHostHeaderFollowsRouteSetting(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: hostsYAML})
 	_, port, _ := strings.Cut(mesh.app.Listener.Addr().String(), ":")
+
 	for host, want := range map[string]string{
 		"usual.example.com:8443": "usual.example.com:8443", // Jupyter compares it with Origin
-		"Usual.example.com.":     "usual.example.com",      // the one by which the request is decided
+		"Usual.example.com.":     "usual.example.com",      // the normalized host that the access decision uses
 		"upstream.example.com":   "app.Corp.localhost:" + port,
 		"fixed.example.com:8443": "grafana.corp.example",
 	} {
 		saw := mesh.get(host, "/", nil).echo(t)
 		if saw.Host != want || saw.Headers.Get("X-Forwarded-Host") != strings.ToLower(strings.TrimSuffix(host, ".")) {
-			t.Errorf("%s: the application saw Host %s, X-Forwarded-Host %s", host, saw.Host,
-				saw.Headers.Get("X-Forwarded-Host"))
+			t.Errorf("%s: the application saw Host %s and X-Forwarded-Host %s, want Host %s and the normalized request host",
+				host, saw.Host, saw.Headers.Get("X-Forwarded-Host"), want)
 		}
 	}
 }
 
-func TestUsersGetAddressesThatTheyCanOpen(t *testing.T) {
+func TestUpstreamAddressesInResponseHeadersAreRewritten(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: hostsYAML, app: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		for _, name := range []string{"Location", "Content-Location", "Set-Cookie"} {
@@ -56,6 +58,7 @@ func TestUsersGetAddressesThatTheyCanOpen(t *testing.T) {
 		}
 		w.WriteHeader(http.StatusFound)
 	})})
+
 	app := mesh.app.Listener.Addr().String()
 	_, port, _ := strings.Cut(app, ":")
 	answer := func(host, name, value string) []string {
@@ -63,18 +66,19 @@ func TestUsersGetAddressesThatTheyCanOpen(t *testing.T) {
 		r.Header["Answer-"+name] = []string{value}
 		return mesh.do(r).Header[name]
 	}
+
 	for _, tc := range []struct{ host, location, want string }{
 		{"usual.example.com", "http://APP/d/", "http://usual.example.com/d/"},
 		{"usual.example.com:8443", "HTTP://APP/d/?a=b#c", "http://usual.example.com:8443/d/?a=b#c"},
 		{"usual.example.com:8443", "http://APP", "http://usual.example.com:8443"},
-		// nginx writes the port at which it listens.
+		// nginx redirects to the port on which it listens.
 		{"usual.example.com", "http://usual.example.com:PORT/d/", "http://usual.example.com/d/"},
 		{"usual.example.com:8443", "https://Usual.Example.com/d/", "http://usual.example.com:8443/d/"},
 		{"usual.example.com:8443", "http://usual.example.com:8443/d/", "http://usual.example.com:8443/d/"},
 		{"upstream.example.com", "http://app.corp.localhost:PORT/d/", "http://upstream.example.com/d/"},
 		{"fixed.example.com", "https://grafana.corp.example/login", "http://fixed.example.com/login"},
 		{"fixed.example.com", "http://grafana.corp.example:PORT/login", "http://fixed.example.com/login"},
-		// No page can lead to another host because its address was changed.
+		// Rewriting a URL must never make it point to another host.
 		{"usual.example.com", "http://APP//evil.example/", "http://usual.example.com//evil.example/"},
 		{"usual.example.com", `http://APP\@evil.example/`, `http://usual.example.com\@evil.example/`},
 		{"usual.example.com", "/d/", ""}, {"usual.example.com", "d/?next=http://APP/", ""},
@@ -95,6 +99,7 @@ func TestUsersGetAddressesThatTheyCanOpen(t *testing.T) {
 			}
 		}
 	}
+
 	for _, tc := range []struct{ host, cookie, want string }{
 		{"upstream.example.com", "a=b; Domain=app.corp.localhost; Path=/; Secure", "a=b; Path=/; Secure"},
 		{"upstream.example.com", "a=b;domain = .corp.localhost", "a=b"},
@@ -114,10 +119,11 @@ func TestUsersGetAddressesThatTheyCanOpen(t *testing.T) {
 	}
 }
 
-// nginx and Apache refuse a Destination whose scheme or host is not theirs.
-func TestAnApplicationFindsItselfInDestination(t *testing.T) {
+// nginx and Apache refuse a WebDAV Destination header whose scheme or host is not their own.
+func TestDestinationHeaderIsRewrittenForUpstream(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: hostsYAML})
+
 	for _, tc := range []struct{ method, host, to, want string }{
 		{"MOVE", "usual.example.com:8443", "https://ana@usual.example.com:8443/b%2Dc%20d?e", "http://usual.example.com:8443/b%2Dc%20d?e"},
 		{"COPY", "fixed.example.com", "/b", "http://grafana.corp.example/b"},
@@ -128,7 +134,7 @@ func TestAnApplicationFindsItselfInDestination(t *testing.T) {
 		r.Header.Set("Destination", tc.to)
 		_, port, _ := strings.Cut(mesh.app.Listener.Addr().String(), ":")
 		if got := mesh.do(r).echo(t).Headers.Get("Destination"); got != strings.Replace(tc.want, "PORT", port, 1) {
-			t.Errorf("%s %s: the application saw %s", tc.method, tc.to, got)
+			t.Errorf("%s to %s: the application saw Destination %s, want %s", tc.method, tc.to, got, tc.want)
 		}
 	}
 }

@@ -34,7 +34,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-// writePair makes a self-signed certificate for names, in files.
+// writePair writes a self-signed certificate for the given DNS names, and its key, to files in dir.
 func writePair(t *testing.T, dir, file string, names ...string) proxy.CertificateFiles {
 	t.Helper()
 	return writePairAt(t, time.Now(), filepath.Join(dir, file), names...)
@@ -48,6 +48,7 @@ func writePairAt(t *testing.T, valid time.Time, path string, names ...string) pr
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	serial, err := rand.Int(rand.Reader, big.NewInt(1<<62))
 	if err != nil {
 		t.Fatal(err)
@@ -59,10 +60,12 @@ func writePairAt(t *testing.T, valid time.Time, path string, names ...string) pr
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	private, err := x509.MarshalPKCS8PrivateKey(key)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	files := proxy.CertificateFiles{CertFile: filepath.Join(dir, file+".crt"),
 		KeyFile: filepath.Join(dir, file+".key")}
 	for name, block := range map[string]*pem.Block{files.CertFile: {Type: "CERTIFICATE", Bytes: der},
@@ -85,7 +88,8 @@ func TestCertificatesAreFoundByNameAndReloaded(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	shown := func(name string) *x509.Certificate {
+
+	servedCertificate := func(name string) *x509.Certificate {
 		t.Helper()
 		found, err := c.GetCertificate(&tls.ClientHelloInfo{ServerName: name})
 		if err != nil {
@@ -93,36 +97,41 @@ func TestCertificatesAreFoundByNameAndReloaded(t *testing.T) {
 		}
 		return found.Leaf
 	}
+
 	for name, want := range map[string]string{
 		"billing.example.com": "exact", "BILLING.example.com": "exact", "billing.example.com.": "exact",
 		"other.example.com": "wild", "auth.example.com": "first",
 		"a.b.example.com": "first", "example.com": "first", "": "first", "evil.org": "first",
 	} {
-		if got := shown(name).Subject.CommonName; got != want {
-			t.Errorf("%q is shown %s, want %s", name, got, want)
+		if got := servedCertificate(name).Subject.CommonName; got != want {
+			t.Errorf("certificate for %q = %s, want %s", name, got, want)
 		}
 	}
-	before := shown("billing.example.com").SerialNumber
-	if err := c.Reload(); err != nil || shown("billing.example.com").SerialNumber != before {
-		t.Errorf("nothing changed: %v", err)
+
+	before := servedCertificate("billing.example.com").SerialNumber
+	if err := c.Reload(); err != nil || servedCertificate("billing.example.com").SerialNumber != before {
+		t.Errorf("Reload of unchanged files: error %v; want no error and the same certificate", err)
 	}
+
 	writePair(t, dir, "exact", "billing.example.com", "more.example.com")
-	if err := c.Reload(); err != nil || shown("billing.example.com").SerialNumber.Cmp(before) == 0 ||
-		shown("more.example.com").Subject.CommonName != "exact" {
-		t.Errorf("not reloaded: %v", err)
+	if err := c.Reload(); err != nil || servedCertificate("billing.example.com").SerialNumber.Cmp(before) == 0 ||
+		servedCertificate("more.example.com").Subject.CommonName != "exact" {
+		t.Errorf("Reload after the files changed: error %v; want no error and the new certificate for both names", err)
 	}
+
 	if err := os.WriteFile(files[2].KeyFile, []byte("half a key"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	before = shown("billing.example.com").SerialNumber
-	if err := c.Reload(); err == nil || shown("billing.example.com").SerialNumber.Cmp(before) != 0 {
-		t.Errorf("a key that cannot be used: %v", err)
+	before = servedCertificate("billing.example.com").SerialNumber
+	if err := c.Reload(); err == nil || servedCertificate("billing.example.com").SerialNumber.Cmp(before) != 0 {
+		t.Errorf("Reload with a corrupt key: error %v; want an error and the previous certificate", err)
 	}
+
 	if _, err := proxy.LoadCertificates(nil, nil, nil); err == nil {
-		t.Error("no certificates at all")
+		t.Error("LoadCertificates without any certificate succeeded, want an error")
 	}
 	if _, err := proxy.LoadCertificates(files, nil, nil); err == nil || !strings.Contains(err.Error(), "exact.key") {
-		t.Errorf("a key that cannot be used: %v", err)
+		t.Errorf("LoadCertificates with a corrupt key: got error %v, want one that names exact.key", err)
 	}
 }
 
@@ -171,12 +180,14 @@ func (mesh *testMesh) serveOn(t *testing.T, l net.Listener) (stop func(delay tim
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	cfg := mesh.cfg
 	cfg.Certificates = certificates
 	p, err := proxy.New(cfg)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan error, 1)
 	go func() { done <- p.Run(ctx, l) }()
@@ -192,6 +203,7 @@ func TestRunServesHTTPSUntilItIsStopped(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
 	address, stop := mesh.serve(t)
+
 	for _, version := range []int{1, 2} {
 		transport := &http.Transport{
 			TLSClientConfig:   &tls.Config{InsecureSkipVerify: true, ServerName: "billing.example.com"},
@@ -203,6 +215,7 @@ func TestRunServesHTTPSUntilItIsStopped(t *testing.T) {
 		}
 		r.Host = "billing.example.com"
 		r.AddCookie(mesh.ana())
+
 		res, err := transport.RoundTrip(r)
 		if err != nil {
 			t.Fatal(err)
@@ -211,21 +224,24 @@ func TestRunServesHTTPSUntilItIsStopped(t *testing.T) {
 		res.Body.Close()
 		if err != nil || res.StatusCode != 200 || res.ProtoMajor != version ||
 			!bytes.Contains(body, []byte(`"https"`)) {
-			t.Errorf("%s %d %s: %v", res.Proto, res.StatusCode, body, err)
+			t.Errorf("got %s %d, body %s, error %v; want HTTP/%d 200 with the scheme https in the body",
+				res.Proto, res.StatusCode, body, err, version)
 		}
 		transport.CloseIdleConnections()
 	}
+
 	old := &tls.Config{InsecureSkipVerify: true, MaxVersion: tls.VersionTLS11}
 	if c, err := (&tls.Dialer{Config: old}).DialContext(t.Context(), "tcp", address); err == nil {
 		c.Close()
-		t.Error("TLS 1.1 is spoken")
+		t.Error("the TLS 1.1 handshake succeeded, want it refused")
 	}
+
 	if err := stop(0); err != nil {
 		t.Error(err)
 	}
 }
 
-func TestRunChecksUpstreams(t *testing.T) {
+func TestRunSendsHealthChecksToUpstreams(t *testing.T) {
 	t.Parallel()
 	asked := make(chan string, 100)
 	mesh := newTestMesh(t, options{routes: strings.Replace(routesYAML, "name: open\n", "name: open\nhealth: /healthz\n", 1),
@@ -236,29 +252,32 @@ func TestRunChecksUpstreams(t *testing.T) {
 			}
 		})})
 	_, stop := mesh.serve(t)
+
 	select {
 	case path := <-asked:
 		if path != "/healthz" {
-			t.Errorf("asked for %s", path)
+			t.Errorf("path of the health check = %s, want /healthz", path)
 		}
 	case <-time.After(patience):
-		t.Error("nobody asked")
+		t.Error("timed out waiting for a health check")
 	}
+
 	if err := stop(0); err != nil {
 		t.Error(err)
 	}
 }
 
-// Browsers send everything for a host over one connection.
-func TestAnUploadThatWaitsDoesNotStopOthers(t *testing.T) {
+// Browsers send all requests for a host over one HTTP/2 connection.
+func TestStalledUploadDoesNotBlockOtherUploads(t *testing.T) {
 	t.Parallel()
 	slow := httptest.NewUnstartedServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
 		<-r.Context().Done()
 	}))
 	slow.Config.Protocols = new(http.Protocols)
-	slow.Config.Protocols.SetUnencryptedHTTP2(true) // takes 1 MB before its handler reads
+	slow.Config.Protocols.SetUnencryptedHTTP2(true) // the HTTP/2 server buffers 1 MB before its handler reads
 	slow.Start()
 	defer slow.Close()
+
 	mesh := newTestMesh(t, options{routes: routesYAML + fmt.Sprintf(`---
 kind: Route
 name: slow
@@ -267,6 +286,7 @@ upstreams: [{url: "h2c://%s"}]
 allow: [{anyone: true}]
 `, slow.Listener.Addr())})
 	address, stop := mesh.serve(t)
+
 	c := &http.Transport{ForceAttemptHTTP2: true, TLSClientConfig: &tls.Config{InsecureSkipVerify: true}}
 	ctx, cancel := context.WithTimeout(t.Context(), patience)
 	defer cancel()
@@ -286,23 +306,25 @@ allow: [{anyone: true}]
 		}
 		return nil
 	}
-	stuck, over := make(chan struct{}), make(chan struct{})
+
+	stuck, uploadEnded := make(chan struct{}), make(chan struct{})
 	go func() {
-		defer close(over)
+		defer close(uploadEnded)
 		_ = upload("slow.example.com", &zeros{after: 2 << 20, reached: stuck}) // ends with ctx
 	}()
 	<-stuck
 	if err := upload("open.example.com", bytes.NewReader(make([]byte, 1<<20))); err != nil {
 		t.Error(err)
 	}
+
 	cancel()
-	<-over
+	<-uploadEnded
 	if err := stop(0); err != nil {
 		t.Error(err)
 	}
 }
 
-// zeros is a body without end. It closes reached when more than so many bytes were read.
+// zeros is an endless request body. It closes reached once the number of bytes read exceeds after.
 type zeros struct {
 	after   int
 	reached chan struct{}
@@ -318,37 +340,43 @@ func (z *zeros) Read(b []byte) (int, error) {
 	return len(b), nil
 }
 
-// A WebSocket is no server's connection any more, and must end with the node all the same.
-func TestStoppingEndsWebSockets(t *testing.T) {
+// The HTTP server no longer tracks a hijacked WebSocket connection, but it must still be closed when the
+// node stops.
+func TestStoppingNodeClosesWebSockets(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
 	address, stop := mesh.serve(t)
+
 	c, err := (&tls.Dialer{Config: &tls.Config{InsecureSkipVerify: true,
 		ServerName: "billing.example.com"}}).DialContext(t.Context(), "tcp", address)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer c.Close()
+
 	if _, err := io.WriteString(c,
 		"GET /ws HTTP/1.1\r\nHost: billing.example.com\r\nConnection: Upgrade\r\nUpgrade: "+
 			"websocket\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nCookie: "+
 			mesh.ana().String()+"\r\n\r\n"); err != nil {
 		t.Fatal(err)
 	}
-	mesh.eventually("it is open", func() bool { return mesh.live.Stats(nil).Streams == 1 })
+	mesh.eventually("the WebSocket is open", func() bool { return mesh.live.Stats(nil).Streams == 1 })
+
 	if err := stop(0); err != nil {
 		t.Error(err)
 	}
 	if open := mesh.live.Stats(nil).Streams; open != 0 {
-		t.Errorf("%d are open", open)
+		t.Errorf("open streams after the stop = %d, want 0", open)
 	}
-	goingAway := "\x88\x07\x03\xe9ended" // 1001, so that scripts connect anew
+
+	goingAway := "\x88\x07\x03\xe9ended" // close code 1001 (going away), so that scripts reconnect
 	if got, err := io.ReadAll(c); err != nil || !bytes.HasSuffix(got, []byte(goingAway)) {
-		t.Errorf("it is closed without a reason: %q, %v", got, err)
+		t.Errorf("WebSocket data = %q, error %v; want it to end with a close frame with code 1001", got, err)
 	}
 }
 
-// h2 sends a request's pseudo-headers and headers as they are, and returns the status.
+// h2 sends an HTTP/2 request with exactly the given header fields. It returns the status, "reset" or
+// "closed".
 func (mesh *testMesh) h2(fields ...hpack.HeaderField) string {
 	mesh.t.Helper()
 	for range 10 {
@@ -359,8 +387,8 @@ func (mesh *testMesh) h2(fields ...hpack.HeaderField) string {
 	return "closed"
 }
 
-// tryH2 reports false where the server closed without a word: it gives up on a connection whose first frame
-// takes two seconds, which a busy machine may let pass.
+// tryH2 makes one attempt of h2. It reports false if the server closed the connection without responding,
+// which happens when the first frame takes two seconds to arrive, as it can on a busy machine.
 func (mesh *testMesh) tryH2(fields []hpack.HeaderField) (status string, answered bool) {
 	t := mesh.t
 	t.Helper()
@@ -370,6 +398,7 @@ func (mesh *testMesh) tryH2(fields []hpack.HeaderField) (status string, answered
 		t.Fatal(err)
 	}
 	defer c.Close()
+
 	var block, out bytes.Buffer
 	encoder := hpack.NewEncoder(&block)
 	for _, f := range fields {
@@ -377,6 +406,7 @@ func (mesh *testMesh) tryH2(fields []hpack.HeaderField) (status string, answered
 			t.Fatal(err)
 		}
 	}
+
 	framer := http2.NewFramer(&out, c)
 	framer.ReadMetaHeaders = hpack.NewDecoder(4096, nil)
 	out.WriteString(http2.ClientPreface)
@@ -387,6 +417,7 @@ func (mesh *testMesh) tryH2(fields []hpack.HeaderField) (status string, answered
 	if _, err := c.Write(out.Bytes()); err != nil {
 		return "", false
 	}
+
 	for {
 		f, err := framer.ReadFrame()
 		if err != nil {
@@ -403,9 +434,10 @@ func (mesh *testMesh) tryH2(fields []hpack.HeaderField) (status string, answered
 	}
 }
 
-func TestHTTP2RequestLines(t *testing.T) {
+func TestHTTP2AuthorityAndPathAreValidated(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{http2: true})
+
 	for name, tc := range map[string]struct {
 		authority, host, path string
 		want                  string
@@ -430,14 +462,15 @@ func TestHTTP2RequestLines(t *testing.T) {
 			if tc.host != "" {
 				fields = append(fields, hpack.HeaderField{Name: "host", Value: tc.host})
 			}
+
 			if got := mesh.h2(fields...); got != tc.want && !(tc.want == "reset" && (got == "400" || got == "closed")) {
-				t.Errorf("%s, want %s", got, tc.want)
+				t.Errorf("result of the request = %s, want %s", got, tc.want)
 			}
 		})
 	}
 }
 
-func TestMetricsAndRate(t *testing.T) {
+func TestProxyReportsMetricsAndRequestRate(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
 	registry := prometheus.NewRegistry()
@@ -445,6 +478,7 @@ func TestMetricsAndRate(t *testing.T) {
 	start := time.Now()
 	cfg := mesh.cfg
 	cfg.Registerer, cfg.Now = registry, func() time.Time { return start.Add(time.Duration(later.Load())) }
+
 	files := writePair(t, t.TempDir(), "open", "open.example.com")
 	certificates, err := proxy.LoadCertificates([]proxy.CertificateFiles{files}, nil, nil)
 	if err != nil {
@@ -455,27 +489,30 @@ func TestMetricsAndRate(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	serve := func(host string) {
 		r := mesh.request(http.MethodGet, host, "/", nil)
 		r.RequestURI, r.RemoteAddr = "/", "127.0.0.1:5"
-		p.ServeHTTP(&nowhere{header: http.Header{}}, r)
+		p.ServeHTTP(&discardWriter{header: http.Header{}}, r)
 	}
 	for range 20 {
 		serve("open.example.com")
 	}
 	serve("billing.example.com")
 	serve("unknown.example.com")
+
 	if got := p.RPS(); got != 0 {
-		t.Errorf("a second that is not over: %v", got)
+		t.Errorf("RPS before the first second has ended = %v, want 0", got)
 	}
 	later.Add(int64(time.Second))
 	if got := p.RPS(); got != 2.2 {
-		t.Errorf("%v requests a second", got)
+		t.Errorf("RPS after one second = %v, want 2.2", got)
 	}
 	later.Add(int64(time.Minute))
 	if got := p.RPS(); got != 0 {
-		t.Errorf("a minute later: %v", got)
+		t.Errorf("RPS a minute later = %v, want 0", got)
 	}
+
 	families, err := registry.Gather()
 	if err != nil {
 		t.Fatal(err)
@@ -498,14 +535,17 @@ func TestMetricsAndRate(t *testing.T) {
 			counts[labels] = m.GetCounter().GetValue() + m.GetGauge().GetValue()
 		}
 	}
+
 	if counts["code=200 decision=allow route=open "] != 20 ||
 		counts["code=401 decision=none route=billing "] != 1 || counts["code=404 decision=none route= "] != 1 ||
 		counts["code=401 reason=unauthenticated "] != 1 || counts["code=404 reason=unknown_host "] != 1 {
-		t.Errorf("%v", counts)
+		t.Errorf("metrics = %v, want 20 allowed requests, one 401 (unauthenticated) and one 404 (unknown_host)", counts)
 	}
+
 	shown, err := certificates.GetCertificate(&tls.ClientHelloInfo{ServerName: "open.example.com"})
 	if err != nil || counts["host=open.example.com "] != float64(shown.Leaf.NotAfter.Unix()) {
-		t.Errorf("%v: the certificate expires at %v", err, counts["host=open.example.com "])
+		t.Errorf("certificate expiry metric = %v (GetCertificate error %v), want the certificate's NotAfter",
+			counts["host=open.example.com "], err)
 	}
 	want := shown.Leaf.NotAfter.Sub(shown.Leaf.NotBefore).Seconds()
 	if got := counts["lifetime host=open.example.com "]; got != want {
@@ -513,19 +553,19 @@ func TestMetricsAndRate(t *testing.T) {
 	}
 }
 
-// nowhere is an answer that nobody reads.
-type nowhere struct{ header http.Header }
+// discardWriter is an http.ResponseWriter that discards the response.
+type discardWriter struct{ header http.Header }
 
-func (n *nowhere) Header() http.Header         { return n.header }
-func (n *nowhere) Write(b []byte) (int, error) { return len(b), nil }
-func (n *nowhere) WriteHeader(int)             {}
+func (n *discardWriter) Header() http.Header         { return n.header }
+func (n *discardWriter) Write(b []byte) (int, error) { return len(b), nil }
+func (n *discardWriter) WriteHeader(int)             {}
 
-func TestAProxyWithoutItsPartsIsNotMade(t *testing.T) {
+func TestNewRejectsConfigWithoutRequiredFields(t *testing.T) {
 	t.Parallel()
 	_, err := proxy.New(proxy.Config{Node: "eu", Verifier: session.NewVerifier(session.Config{})})
 	for _, field := range []string{"Region", "Views", "Live", "Issuer", "Spool", "Refusals", "SignIn"} {
 		if err == nil || !strings.Contains(err.Error(), field+" is required") {
-			t.Errorf("%s: %v", field, err)
+			t.Errorf("New without %s: got error %v, want it to say that the field is required", field, err)
 		}
 	}
 }

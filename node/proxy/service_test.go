@@ -21,7 +21,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/service"
 )
 
-// servicesYAML has a service with a key and tokens of a platform; KEYS are the platform's.
+// servicesYAML defines the service ci, which authenticates with a key or with tokens from a CI platform.
+// KEYS is replaced with the platform's JWK set.
 const servicesYAML = `---
 kind: Service
 name: ci
@@ -46,17 +47,17 @@ upstreams: [{url: http://APP}]
 allow: [{services: [ci]}]
 `
 
-// services are what the service ci proves who it is with.
-type services struct {
+// serviceFixture is a test mesh together with the credentials of the service ci.
+type serviceFixture struct {
 	*testMesh
 	yaml     string
 	key      keyring.ProvisioningSecret
 	platform *ecdsa.PrivateKey
 }
 
-func newServices(t testing.TB, o options) *services {
+func newServiceFixture(t testing.TB, o options) *serviceFixture {
 	t.Helper()
-	s := &services{}
+	s := &serviceFixture{}
 	var err error
 	if s.platform, err = ecdsa.GenerateKey(elliptic.P256(), rand.Reader); err != nil {
 		t.Fatal(err)
@@ -65,9 +66,11 @@ func newServices(t testing.TB, o options) *services {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	s.yaml = routesYAML + strings.Replace(servicesYAML, "KEYS", string(keys), 1)
 	o.routes = s.yaml
 	s.testMesh = newTestMesh(t, o)
+
 	if s.key, err = keyring.GenerateKey([32]byte{1}, rand.Reader); err != nil {
 		t.Fatal(err)
 	}
@@ -80,7 +83,7 @@ func newServices(t testing.TB, o options) *services {
 	return s
 }
 
-func (s *services) editKey(change func(*keyring.Key)) {
+func (s *serviceFixture) editKey(change func(*keyring.Key)) {
 	s.commit(func(c *keyring.Contents) {
 		k := keyring.Key{}
 		if have := c.Keys[s.key.ID()]; have != nil {
@@ -91,15 +94,15 @@ func (s *services) editKey(change func(*keyring.Key)) {
 	})
 }
 
-func (s *services) block(subject string) {
+func (s *serviceFixture) block(subject string) {
 	s.commit(func(c *keyring.Contents) {
 		c.Revocations[keyring.RevokeSubject][subject] = &keyring.Revocation{Kind: keyring.RevokeSubject, Value: subject,
 			Revision: s.at, At: s.now, Block: true}
 	})
 }
 
-// signed is a token of the service's key.
-func (s *services) signed(host string, issued time.Time) string {
+// keyToken returns a token signed with the service's key.
+func (s *serviceFixture) keyToken(host string, issued time.Time) string {
 	s.t.Helper()
 	token, err := service.SignToken(s.key, host, issued, issued.Add(time.Hour))
 	if err != nil {
@@ -108,19 +111,21 @@ func (s *services) signed(host string, issued time.Time) string {
 	return token
 }
 
-// issued is a token of the platform.
-func (s *services) issued(host, repository string) string {
+// platformToken returns a token issued by the CI platform.
+func (s *serviceFixture) platformToken(host, repository string) string {
 	s.t.Helper()
 	signer, err := jose.NewSigner(jose.SigningKey{Algorithm: jose.ES256,
 		Key: jose.JSONWebKey{Key: s.platform, KeyID: "k"}}, nil)
 	if err != nil {
 		s.t.Fatal(err)
 	}
+
 	claims, err := json.Marshal(map[string]any{"iss": "https://ci.example.com", "aud": "https://" + host,
 		"repository": repository, "iat": s.now.Unix(), "exp": s.now.Add(time.Hour).Unix()})
 	if err != nil {
 		s.t.Fatal(err)
 	}
+
 	signed, err := signer.Sign(claims)
 	if err != nil {
 		s.t.Fatal(err)
@@ -132,51 +137,57 @@ func (s *services) issued(host, repository string) string {
 	return token
 }
 
-func (s *services) call(method, host, authorization string, cookie *http.Cookie) response {
+func (s *serviceFixture) call(method, host, authorization string, cookie *http.Cookie) response {
 	s.t.Helper()
 	r := s.request(method, host, "/", cookie)
 	r.Header.Set("Authorization", authorization)
 	return s.do(r)
 }
 
-func TestApplicationsAndRecordsKnowAServiceLikeAUser(t *testing.T) {
+func TestServiceIdentityReachesApplicationAndAuditLog(t *testing.T) {
 	t.Parallel()
-	s := newServices(t, options{})
+	s := newServiceFixture(t, options{})
 	const host = "shop.example.com"
-	for name, token := range map[string]string{"key": s.signed(host, s.now), "platform": s.issued(host, "shop")} {
+
+	for name, token := range map[string]string{"key": s.keyToken(host, s.now), "platform": s.platformToken(host, "shop")} {
 		for _, authorization := range []string{"Bearer " + token, basic(token)} {
 			e := s.call(http.MethodGet, host, authorization, nil).echo(t)
 			if e.Headers.Get("X-Forwarded-User") != "service/ci" || e.Headers.Get("X-Forwarded-Groups") != "service/builds" ||
 				strings.Count(e.Headers.Get("X-Iapmesh-Jwt-Assertion"), ".") != 2 || e.Headers.Get("Authorization") != "" {
-				t.Errorf("%s: the application got %v", name, e.Headers)
+				t.Errorf("%s token: the application got headers %v, want user service/ci, group service/builds, an assertion and no Authorization",
+					name, e.Headers)
 			}
 		}
 		if res := s.call(http.MethodPost, host, "Bearer "+token, nil); res.code() != "denied" {
-			t.Errorf("%s: a POST gets %d %s", name, res.StatusCode, res.body)
+			t.Errorf("%s token: POST got status %d, body %s; want the code denied", name, res.StatusCode, res.body)
 		}
 	}
-	for _, r := range s.kind("decision", 6) {
+
+	for _, r := range s.awaitRecords("decision", 6) {
 		if r.Actor.Subject != "service/ci" || !strings.HasPrefix(r.Actor.SessionID, "service/") ||
 			r.Decision == "deny" && (!slices.Equal(r.Actor.Groups, []string{"service/builds"}) ||
 				!strings.HasSuffix(r.Reason, "shop#0 would allow it with method GET or HEAD or OPTIONS")) {
-			t.Errorf("recorded %+v", r)
+			t.Errorf("audit record = %+v, want subject service/ci, a service session and, if denied, the groups and the allowed methods",
+				r)
 		}
 	}
 }
 
-func TestTokensOfServicesThatDoNotCount(t *testing.T) {
+func TestInvalidServiceTokensAreRefused(t *testing.T) {
 	t.Parallel()
 	const host = "shop.example.com"
-	key := func(change func(*keyring.Key)) func(*services) { return func(s *services) { s.editKey(change) } }
+	key := func(change func(*keyring.Key)) func(*serviceFixture) {
+		return func(s *serviceFixture) { s.editKey(change) }
+	}
 	for name, tc := range map[string]struct {
-		token  func(s *services) string
-		change func(s *services) // after the token was signed
+		token  func(s *serviceFixture) string
+		change func(s *serviceFixture) // runs after the token is signed
 		want   int
-		reason string // that the service is told, or that is recorded
+		reason string // expected in the response body or, for a 403, in the audit record
 	}{
-		"of another host": {func(s *services) string { return s.signed("other.example.com", s.now) }, nil, 401,
+		"of another host": {func(s *serviceFixture) string { return s.keyToken("other.example.com", s.now) }, nil, 401,
 			"the token is for"},
-		"expired":                   {func(s *services) string { return s.signed(host, s.now.Add(-2*time.Hour)) }, nil, 401, "expired"},
+		"expired":                   {func(s *serviceFixture) string { return s.keyToken(host, s.now.Add(-2*time.Hour)) }, nil, 401, "expired"},
 		"of a key that was revoked": {nil, key(func(k *keyring.Key) { k.State = keyring.KeyRevoked }), 401, "revoked"},
 		"of a key that is suspended": {nil, key(func(k *keyring.Key) { k.State = keyring.KeySuspended }), 401,
 			"suspended"},
@@ -184,59 +195,60 @@ func TestTokensOfServicesThatDoNotCount(t *testing.T) {
 		"of a key for another place": {nil, key(func(k *keyring.Key) {
 			k.SourceCIDRs = []netip.Prefix{netip.MustParsePrefix("192.0.2.0/24")}
 		}), 403, "127.0.0.1"},
-		"of a service that is blocked": {nil, func(s *services) { s.block("service/ci") }, 401, "was blocked"},
-		"a platform's, of another host": {func(s *services) string { return s.issued("other.example.com", "shop") }, nil,
+		"of a service that is blocked": {nil, func(s *serviceFixture) { s.block("service/ci") }, 401, "was blocked"},
+		"a platform's, of another host": {func(s *serviceFixture) string { return s.platformToken("other.example.com", "shop") }, nil,
 			401, `the token is for "https://other.example.com"`},
-		"a platform's, of another repository": {func(s *services) string { return s.issued(host, "x") }, nil, 401,
+		"a platform's, of another repository": {func(s *serviceFixture) string { return s.platformToken(host, "x") }, nil, 401,
 			`claim repository: "x" fits no service`},
-		"a platform's, of a service that is blocked": {func(s *services) string { return s.issued(host, "shop") },
-			func(s *services) { s.block("service/ci") }, 401, "was blocked"},
+		"a platform's, of a service that is blocked": {func(s *serviceFixture) string { return s.platformToken(host, "shop") },
+			func(s *serviceFixture) { s.block("service/ci") }, 401, "was blocked"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			s := newServices(t, options{})
+			s := newServiceFixture(t, options{})
 			token := ""
 			if tc.token != nil {
 				token = tc.token(s)
 			} else {
-				token = s.signed(host, s.now)
+				token = s.keyToken(host, s.now)
 			}
 			if tc.change != nil {
 				tc.change(s)
 			}
+
 			res := s.call(http.MethodGet, host, "Bearer "+token, nil)
-			said := res.body
+			explanation := res.body
 			if tc.want == http.StatusForbidden {
-				r := s.kind("decision", 1)[0]
-				if said = r.Reason; r.Actor.Subject != "service/ci" {
-					t.Errorf("recorded %+v", r)
+				r := s.awaitRecords("decision", 1)[0]
+				if explanation = r.Reason; r.Actor.Subject != "service/ci" {
+					t.Errorf("audit record = %+v, want subject service/ci", r)
 				}
 			}
-			if res.StatusCode != tc.want || !strings.Contains(strings.ReplaceAll(said, `\`, ""), tc.reason) {
-				t.Errorf("%d, want %d because of %q: %s", res.StatusCode, tc.want, tc.reason, said)
+
+			if res.StatusCode != tc.want || !strings.Contains(strings.ReplaceAll(explanation, `\`, ""), tc.reason) {
+				t.Errorf("status %d, want %d with the reason %q; got reason %s", res.StatusCode, tc.want, tc.reason, explanation)
 			}
 			if strings.Contains(res.body, token) {
-				t.Error("the answer has the token")
+				t.Error("the response body contains the token, want it omitted")
 			}
 		})
 	}
 }
 
-// A key for one route gets no page of another one by a path that only the application takes for that page.
 func TestRefusedTokensAreAttributedToTheirSigner(t *testing.T) {
 	t.Parallel()
 	const host = "shop.example.com"
-	s := newServices(t, options{})
+	s := newServiceFixture(t, options{})
 	s.editKey(func(k *keyring.Key) { k.State = keyring.KeyRevoked })
-	valid := s.signed(host, s.now)
+	valid := s.keyToken(host, s.now)
 
-	// Only the signature proves who has called.
+	// The audit record names the caller only if the token's signature is valid.
 	for token, proven := range map[string]bool{
-		valid:                                   true,
-		s.signed(host, s.now.Add(-2*time.Hour)): true,
-		s.signed(host, s.now.Add(2*time.Hour)):  true,
-		s.signed("other.example.com", s.now):    true,
-		valid[:len(valid)-8] + "AAAAAAAA":       false,
+		valid: true,
+		s.keyToken(host, s.now.Add(-2*time.Hour)): true,
+		s.keyToken(host, s.now.Add(2*time.Hour)):  true,
+		s.keyToken("other.example.com", s.now):    true,
+		valid[:len(valid)-8] + "AAAAAAAA":         false,
 	} {
 		res := s.call(http.MethodGet, host, "Bearer "+token, nil)
 
@@ -254,14 +266,15 @@ func TestRefusedTokensAreAttributedToTheirSigner(t *testing.T) {
 
 		facts := auditfacts.Of(&record)
 		if (facts.CallerKey != "") != proven || (facts.Subject == "service/ci") != proven {
-			t.Errorf("%s: recorded key %q and caller %q", record.Reason, facts.CallerKey, facts.Subject)
+			t.Errorf("refusal %q: recorded key %q and caller %q, want them recorded: %v",
+				record.Reason, facts.CallerKey, facts.Subject, proven)
 		}
 	}
 }
 
-func TestAKeyOpensNoPageOfAnotherRoute(t *testing.T) {
+func TestRouteScopedKeyCannotReachAnotherRoutesPath(t *testing.T) {
 	t.Parallel()
-	s := newServices(t, options{})
+	s := newServiceFixture(t, options{})
 	s.apply(settingsYAML + s.yaml + `---
 kind: Route
 name: admin
@@ -270,78 +283,86 @@ path: /admin
 upstreams: [{url: http://APP}]
 allow: [{services: [ci]}]
 `)
-	token := "Bearer " + s.signed("shop.example.com", s.now)
+
+	token := "Bearer " + s.keyToken("shop.example.com", s.now)
 	get := func() int {
 		r := s.request(http.MethodGet, "shop.example.com", "/admin.json", nil)
 		r.Header.Set("Authorization", token)
 		return s.do(r).StatusCode
 	}
+
 	if status := get(); status != http.StatusOK {
-		t.Errorf("by a key for all routes: %d", status)
+		t.Errorf("status of /admin.json with a key for all routes = %d, want 200", status)
 	}
+
 	s.editKey(func(k *keyring.Key) { k.RouteSelector = "shop" })
 	if status := get(); status != http.StatusForbidden {
-		t.Errorf("by a key for the shop: %d", status)
+		t.Errorf("status of /admin.json with a key limited to the route shop = %d, want 403 because the application may treat the path as /admin",
+			status)
 	}
 }
 
-// The application may take tokens of the same platform.
-func TestATokenForTheApplicationReachesIt(t *testing.T) {
+// The application may itself accept tokens from the same CI platform.
+func TestTokenForApplicationIsPassedThrough(t *testing.T) {
 	t.Parallel()
-	s := newServices(t, options{})
+	s := newServiceFixture(t, options{})
 	cookie, _ := s.signInAs()
-	theirs := "Bearer " + s.issued("application.example", "shop")
+
+	theirs := "Bearer " + s.platformToken("application.example", "shop")
 	if got := s.call(http.MethodPost, "shop.example.com", theirs, cookie).echo(t).Headers.Get("Authorization"); got != theirs {
-		t.Errorf("the application got %q", got)
+		t.Errorf("the application got Authorization %q, want the client's token unchanged", got)
 	}
-	ours := "Bearer " + s.issued("shop.example.com", "shop")
+
+	ours := "Bearer " + s.platformToken("shop.example.com", "shop")
 	if res := s.call(http.MethodGet, "shop.example.com", ours, cookie); res.StatusCode != http.StatusBadRequest {
-		t.Errorf("a token and a cookie: %d", res.StatusCode)
+		t.Errorf("status with both a token for the mesh and a session cookie = %d, want 400", res.StatusCode)
 	}
 }
 
-func TestAStreamOfAServiceEndsWithItsPermission(t *testing.T) {
+func TestServiceWebSocketClosesWhenAccessIsLost(t *testing.T) {
 	t.Parallel()
-	for name, end := range map[string]func(s *services){
-		"the key is revoked":     func(s *services) { s.editKey(func(k *keyring.Key) { k.State = keyring.KeyRevoked }) },
-		"the service is blocked": func(s *services) { s.block("service/ci") },
-		"the service left the group": func(s *services) {
+	for name, end := range map[string]func(s *serviceFixture){
+		"the key is revoked":     func(s *serviceFixture) { s.editKey(func(k *keyring.Key) { k.State = keyring.KeyRevoked }) },
+		"the service is blocked": func(s *serviceFixture) { s.block("service/ci") },
+		"the service left the group": func(s *serviceFixture) {
 			s.apply(settingsYAML + strings.Replace(s.yaml, "groups: [builds]", "groups: [other]", 1) +
 				"---\nkind: Service\nname: another\ngroups: [builds]\n")
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			s := newServices(t, options{})
+			s := newServiceFixture(t, options{})
 			c, _, err := websocket.Dial(t.Context(), s.server.URL+"/ws", &websocket.DialOptions{Host: "shop.example.com",
-				HTTPHeader: http.Header{"Authorization": {"Bearer " + s.signed("shop.example.com", s.now)}}})
+				HTTPHeader: http.Header{"Authorization": {"Bearer " + s.keyToken("shop.example.com", s.now)}}})
 			if err != nil {
 				t.Fatal(err)
 			}
 			defer c.CloseNow()
+
 			s.apply(settingsYAML + s.yaml + "---\nkind: Service\nname: another\n") // this changes nothing for ci
 			if err := c.Write(t.Context(), websocket.MessageText, []byte("hello")); err != nil {
 				t.Fatal(err)
 			}
 			if _, got, err := c.Read(t.Context()); err != nil || string(got) != "hello" {
-				t.Fatalf("%q: %v", got, err)
+				t.Fatalf("echo after an unrelated configuration change = %q, error %v; want \"hello\"", got, err)
 			}
+
 			end(s)
 			if _, _, err := c.Read(t.Context()); websocket.CloseStatus(err) != websocket.StatusPolicyViolation {
-				t.Errorf("the WebSocket was not closed for a violation of policy: %v", err)
+				t.Errorf("read after access was lost: got error %v, want a close with StatusPolicyViolation", err)
 			}
 		})
 	}
 }
 
-func TestAdminOnlyRuleOpensNoRouteAndDisplacesNoService(t *testing.T) {
+func TestAdminOnlyTokenRuleIsIgnoredOnRoutes(t *testing.T) {
 	t.Parallel()
-	s := newServices(t, options{})
-	token := "Bearer " + s.issued("shop.example.com", "shop")
+	s := newServiceFixture(t, options{})
+	token := "Bearer " + s.platformToken("shop.example.com", "shop")
 	want := func(what, authorization string, status int) {
 		t.Helper()
 		if res := s.call(http.MethodGet, "shop.example.com", authorization, nil); res.StatusCode != status {
-			t.Errorf("%s: %d %s, want %d", what, res.StatusCode, res.body, status)
+			t.Errorf("%s: status %d (body %s), want %d", what, res.StatusCode, res.body, status)
 		}
 	}
 
@@ -359,5 +380,5 @@ func TestAdminOnlyRuleOpensNoRouteAndDisplacesNoService(t *testing.T) {
 
 	s.apply(settingsYAML + strings.Replace(s.yaml, "  claims:", "  admin_only: true\n  claims:", 1))
 	want("by an admin_only rule", token, http.StatusUnauthorized)
-	want("by a service key", "Bearer "+s.signed("shop.example.com", s.now), http.StatusOK)
+	want("by a service key", "Bearer "+s.keyToken("shop.example.com", s.now), http.StatusOK)
 }

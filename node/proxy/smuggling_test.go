@@ -12,8 +12,9 @@ import (
 	"testing"
 )
 
-// What a client may not say in a header it may not say in a trailer either: application servers merge them.
-func TestIdentityTrailersOfTheClientNeverArrive(t *testing.T) {
+// Headers that a client may not set must be removed from trailers too, because application servers merge
+// trailers into the headers.
+func TestClientIdentityTrailersAreRemoved(t *testing.T) {
 	t.Parallel()
 	for _, h2 := range []bool{false, true} {
 		t.Run(fmt.Sprintf("http2=%v", h2), func(t *testing.T) {
@@ -25,6 +26,7 @@ func TestIdentityTrailersOfTheClientNeverArrive(t *testing.T) {
 				}
 				fmt.Fprintln(w, r.Header["Trailer"])
 			})})
+
 			r := mesh.request(http.MethodPost, "billing.example.com", "/", mesh.ana())
 			r.Body, r.ContentLength = io.NopCloser(strings.NewReader("a")), -1
 			r.Trailer = http.Header{
@@ -32,27 +34,29 @@ func TestIdentityTrailersOfTheClientNeverArrive(t *testing.T) {
 				"Remote-User": {"evil"}, "X-Sum": {"kept"},
 				"Cookie": {"__Host-iapmesh_session=evil"},
 			}
+
 			if body := mesh.do(r).body; strings.Contains(body, "evil") || !strings.Contains(body, "X-Sum [kept]") {
-				t.Errorf("arrived: %s", body)
+				t.Errorf("trailers at the application = %s, want X-Sum kept and the forged values removed", body)
 			}
 		})
 	}
 }
 
-// HTTP/2 has no request line, but the application may get one.
-func TestNoSpaceEndsTheRequestLine(t *testing.T) {
+// HTTP/2 has no request line, but the application may get one over HTTP/1.1, where a space would end the
+// URL.
+func TestSpaceInQueryIsRejected(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{http2: true})
 	r := mesh.request(http.MethodGet, "open.example.com", "/", nil)
 	r.URL.RawQuery = "a HTTP/1.0"
 	if res := mesh.do(r); res.StatusCode != http.StatusBadRequest {
-		t.Errorf("%d %s", res.StatusCode, res.body)
+		t.Errorf("query with a space: status %d (body %s), want 400", res.StatusCode, res.body)
 	}
 }
 
-// An application that also speaks h2c would let a client in by one request and answer it any number of
-// others, undecided.
-func TestNothingButAWebSocketIsUpgraded(t *testing.T) {
+// After an upgrade to h2c, one authorized request would let the client send the application any number of
+// further requests without an access decision.
+func TestOnlyWebSocketUpgradesAreForwarded(t *testing.T) {
 	t.Parallel()
 	for _, to := range []string{"h2c", "TLS/1.0", "websocket, h2c", "h2c,websocket", "WebSocket2"} {
 		t.Run(to, func(t *testing.T) {
@@ -66,17 +70,19 @@ func TestNothingButAWebSocketIsUpgraded(t *testing.T) {
 				w.Header().Set("Upgrade", r.Header.Get("Upgrade"))
 				w.WriteHeader(http.StatusSwitchingProtocols)
 			})})
-			status, body := mesh.raw("GET / HTTP/1.1\r\nHost: open.example.com\r\nConnection: Upgrade\r\nUpgrade: " +
+
+			status, body := mesh.sendRaw("GET / HTTP/1.1\r\nHost: open.example.com\r\nConnection: Upgrade\r\nUpgrade: " +
 				to + "\r\nHTTP2-Settings: AAMAAABkAARAAAAAAAIAAAAA\r\n\r\n")
 			if status != http.StatusOK || strings.Contains(body, "Http2-Settings") {
-				t.Errorf("%d %s", status, body)
+				t.Errorf("status %d, headers at the application %s; want 200 without an upgrade or HTTP2-Settings", status, body)
 			}
 		})
 	}
 }
 
-// Interim answers are the application's too.
-func TestInterimAnswersCarryNothingOfTheMesh(t *testing.T) {
+// An interim (1xx) response also comes from the application, so it must not set the mesh's headers or
+// cookies.
+func TestMeshHeadersAreRemovedFromInterimResponses(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{app: http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		h := w.Header()
@@ -88,6 +94,7 @@ func TestInterimAnswersCarryNothingOfTheMesh(t *testing.T) {
 			h.Del(name)
 		}
 	})})
+
 	c, err := (&net.Dialer{}).DialContext(t.Context(), "tcp", mesh.server.Listener.Addr().String())
 	if err != nil {
 		t.Fatal(err)
@@ -97,6 +104,7 @@ func TestInterimAnswersCarryNothingOfTheMesh(t *testing.T) {
 		"GET / HTTP/1.1\r\nHost: open.example.com\r\nConnection: close\r\n\r\n"); err != nil {
 		t.Fatal(err)
 	}
+
 	res, err := http.ReadResponse(bufio.NewReader(c), nil)
 	if err != nil {
 		t.Fatal(err)
@@ -105,33 +113,34 @@ func TestInterimAnswersCarryNothingOfTheMesh(t *testing.T) {
 	if dump, _ := httputil.DumpResponse(res, false); res.StatusCode != http.StatusEarlyHints ||
 		res.Header.Get("Link") == "" ||
 		res.Header.Get("X-Iapmesh-Response") != "" || res.Header.Get("Set-Cookie") != "" {
-		t.Errorf("%s", dump)
+		t.Errorf("interim response = %s, want 103 with Link and without X-Iapmesh-Response or Set-Cookie", dump)
 	}
 }
 
-// A body that the client broke is not the application's fault.
-func TestABrokenBodyIsTheClients(t *testing.T) {
+// A malformed request body is the client's error, not the application's.
+func TestMalformedChunkedBodyIsBadRequest(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{app: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if _, err := io.Copy(io.Discard, r.Body); err != nil {
 			panic(http.ErrAbortHandler)
 		}
 	})})
+
 	for name, rest := range map[string]string{
 		"chunk extension": "1;a=\nb\r\nx\r\n0\r\n\r\n",
 		"no size":         "x\r\n\r\n",
 	} {
-		status, body := mesh.raw("POST / HTTP/1.1\r\nHost: open.example.com\r\nTransfer-Encoding: chunked\r\n\r\n" +
+		status, body := mesh.sendRaw("POST / HTTP/1.1\r\nHost: open.example.com\r\nTransfer-Encoding: chunked\r\n\r\n" +
 			rest)
 		if status != http.StatusBadRequest {
-			t.Errorf("%s: %d %s", name, status, body)
+			t.Errorf("%s: status %d (body %s), want 400", name, status, body)
 		}
 	}
 }
 
-// What is left of a body that nobody reads any more is no request: behind a proxy that shares connections it
-// would be another user's.
-func TestTheRestOfABodyIsNoRequest(t *testing.T) {
+// The unread rest of a request body must not be parsed as a request. Behind a proxy that shares
+// connections, it would be taken for another user's request.
+func TestUnreadBodyIsNotParsedAsRequest(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		host string
@@ -146,6 +155,7 @@ func TestTheRestOfABodyIsNoRequest(t *testing.T) {
 				"---\nkind: Route\nname: down\nhosts: [down.example.com]\nupstreams: [{url: " +
 				"'http://127.0.0.1:1'}]\nallow: [{anyone: true}]\n"})
 			cookie, sid := mesh.signInAs("okta/finance")
+
 			c, err := (&net.Dialer{}).DialContext(t.Context(), "tcp", mesh.server.Listener.Addr().String())
 			if err != nil {
 				t.Fatal(err)
@@ -155,41 +165,46 @@ func TestTheRestOfABodyIsNoRequest(t *testing.T) {
 				"\r\nContent-Length: 1000\r\nCookie: "+cookie.String()+"\r\n\r\nabc"); err != nil {
 				t.Fatal(err)
 			}
+
 			if tc.want == http.StatusForbidden {
-				mesh.eventually("it is open", func() bool { return mesh.live.Stats(nil).Requests == 1 })
+				mesh.eventually("the upload is in progress", func() bool { return mesh.live.Stats(nil).Requests == 1 })
 				mesh.revoke(sid)
 			}
+
 			answers := bufio.NewReader(c)
 			first, err := http.ReadResponse(answers, nil)
 			if err != nil {
 				t.Fatal(err)
 			}
 			if _, err := io.Copy(io.Discard, first.Body); err != nil || first.StatusCode != tc.want {
-				t.Fatalf("%d: %v", first.StatusCode, err)
+				t.Fatalf("first response: status %d, error %v; want %d", first.StatusCode, err, tc.want)
 			}
-			// The connection may have gone by now.
+
+			// The write may fail, because the proxy may have closed the connection already.
 			_, _ = io.WriteString(c, "GET / HTTP/1.1\r\nHost: open.example.com\r\n\r\n")
 			if second, err := http.ReadResponse(answers, nil); err == nil {
 				defer second.Body.Close()
-				t.Errorf("it was answered, with %d", second.StatusCode)
+				t.Errorf("the rest of the body was answered as a request with status %d, want the connection closed",
+					second.StatusCode)
 			}
 		})
 	}
 }
 
-// Where the length of a request is ambiguous, a proxy in front of the node may take for its body what the node
-// would take for another user's request.
-func TestNothingFollowsARequestOfAmbiguousLength(t *testing.T) {
+// If the length of a request is ambiguous, a proxy in front of the node may treat bytes as body that the
+// node would parse as another user's request.
+func TestAmbiguousRequestLengthClosesConnection(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{app: http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
-		w.WriteHeader(http.StatusEarlyHints) // which must not take the place of the headers of the answer
+		w.WriteHeader(http.StatusEarlyHints) // the interim response must not replace the headers of the final response
 	})})
 	address, _ := mesh.serve(t)
+
 	const both = "Content-Length: 5\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n"
 	for name, tc := range map[string]struct {
-		request string
-		want    int
-		follows bool
+		request    string
+		want       int
+		keepsAlive bool
 	}{
 		"a clear length":           {"POST / HTTP/1.1\r\nHost: open.example.com\r\nContent-Length: 5\r\n\r\n0\r\n\r\n", 200, true},
 		"both":                     {"POST / HTTP/1.1\r\nHost: open.example.com\r\n" + both, 200, false},
@@ -208,6 +223,7 @@ func TestNothingFollowsARequestOfAmbiguousLength(t *testing.T) {
 			if _, err := io.WriteString(c, tc.request+"GET / HTTP/1.1\r\nHost: open.example.com\r\n\r\n"); err != nil {
 				t.Fatal(err)
 			}
+
 			answers := bufio.NewReader(c)
 			next := func() (int, error) {
 				for {
@@ -220,11 +236,12 @@ func TestNothingFollowsARequestOfAmbiguousLength(t *testing.T) {
 					}
 				}
 			}
+
 			if status, err := next(); err != nil || status != tc.want {
-				t.Errorf("%d, %v, want %d", status, err, tc.want)
+				t.Errorf("first response: status %d, error %v; want %d", status, err, tc.want)
 			}
-			if status, err := next(); (err == nil) != tc.follows {
-				t.Errorf("what follows is answered with %d, %v", status, err)
+			if status, err := next(); (err == nil) != tc.keepsAlive {
+				t.Errorf("pipelined request: status %d, error %v; want it answered: %v", status, err, tc.keepsAlive)
 			}
 		})
 	}

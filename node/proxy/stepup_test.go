@@ -19,7 +19,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-// mint signs ana in, with the groups finance and staff and with what change adds.
+// mint returns a session cookie for ana, with the groups finance and staff, after change has modified the
+// grant.
 func (mesh *testMesh) mint(change func(*session.Grant)) *http.Cookie {
 	mesh.t.Helper()
 	g := session.Grant{Identity: identity.Identity{Subject: "okta/00u1", Email: "ana@example.com",
@@ -32,7 +33,7 @@ func (mesh *testMesh) mint(change func(*session.Grant)) *http.Cookie {
 	return &http.Cookie{Name: session.CookieName, Value: token}
 }
 
-// withFactor signs ana in with a second factor of this age.
+// withFactor returns a session cookie for ana, who completed MFA the given time ago.
 func (mesh *testMesh) withFactor(age time.Duration) *http.Cookie {
 	mesh.t.Helper()
 	return mesh.mint(func(g *session.Grant) {
@@ -54,12 +55,12 @@ const (
 	freshFactor   = "[{groups: [okta/finance], mfa: 1h}]"
 )
 
-func TestRefusalOffersTheSignInThatWouldLiftIt(t *testing.T) {
+func TestDenialPageOffersStepUpThatWouldGrantAccess(t *testing.T) {
 	t.Parallel()
 	const link = `href="/.iapmesh/sign_in?rd=%2Fx%3Fy&step_up=`
 	for name, tc := range map[string]struct {
 		allow, method string
-		want          []string // nil: it offers none
+		want          []string // nil if no step-up is offered
 	}{
 		"an old factor": {freshFactor, "GET", []string{"billing requires recent MFA", link + `mfa">` +
 			confirmButton}},
@@ -80,27 +81,29 @@ func TestRefusalOffersTheSignInThatWouldLiftIt(t *testing.T) {
 			res := mesh.asBrowser(tc.method, "billing.example.com", "Accept: "+browser, mesh.withFactor(2*time.Hour))
 			if res.StatusCode != http.StatusForbidden || res.Header.Get("X-Iapmesh-Response") != "denied" ||
 				strings.Contains(res.body, confirmButton) != (tc.want != nil) {
-				t.Fatalf("%s: %s", res.Status, res.body)
+				t.Fatalf("status %s, body %s; want 403 denied, with a step-up button only if a step-up would help",
+					res.Status, res.body)
 			}
 			wantAll(t, "the page", res.body, tc.want...)
 		})
 	}
 }
 
-func TestTemporaryGroupIsOfferedAlthoughItNeedsAStepUp(t *testing.T) {
+func TestTemporaryGroupIsOfferedBeforeStepUp(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: billingFor("[{groups: [temporary/root], mfa: 1h}]", "all")})
 	visit := func() string {
 		return mesh.asBrowser("GET", "billing.example.com", "Accept: "+browser, mesh.ana()).body
 	}
+
 	wantAll(t, "before the approval, the page", visit(), "Request temporary access")
 	mesh.approve("r1", mesh.now.Add(time.Hour))
 	wantAll(t, "after it, the page", visit(), confirmButton)
 }
 
-func TestProgramsAreToldHowToStepUp(t *testing.T) {
+func TestNonBrowserClientsGetStepUpInstructions(t *testing.T) {
 	t.Parallel()
-	mesh := newTestMesh(t, options{routes: billingFor(freshFactor, "all"), asking: "127.0.0.0/8"})
+	mesh := newTestMesh(t, options{routes: billingFor(freshFactor, "all"), ingresses: "127.0.0.0/8"})
 	const command = "`iapmesh login billing.example.com --step-up mfa`"
 	for _, agent := range []string{"curl/8.0", "git/2.39", "kubectl/v1.31"} {
 		res := mesh.asBrowser("GET", "billing.example.com", "User-Agent: "+agent+"\nAuthorization: Bearer "+
@@ -114,24 +117,26 @@ func TestProgramsAreToldHowToStepUp(t *testing.T) {
 	res := mesh.asBrowser("GET", "billing.example.com", "Sec-Fetch-Mode: cors", mesh.ana())
 	if err := json.Unmarshal([]byte(res.body), &problem); err != nil ||
 		problem.StepUp != "https://billing.example.com/.iapmesh/sign_in?rd=%2F&step_up=mfa" {
-		t.Errorf("a script gets %s", res.body)
+		t.Errorf("response to a script = %s, want JSON with the step-up URL in step_up", res.body)
 	}
 
 	page := map[string]string{"Accept": browser}
-	res = mesh.ask(byURL("GET", "billing.example.com", "/x?y"), mesh.ana(), page)
+	res = mesh.forwardAuth(byURL("GET", "billing.example.com", "/x?y"), mesh.ana(), page)
 	if to := res.Header.Get("Location"); res.StatusCode != http.StatusForbidden ||
 		to != "/.iapmesh/step_up?rd=%2Fx%3Fy&step_up=mfa" {
-		t.Errorf("nginx gets %s and %q", res.Status, to)
+		t.Errorf("response to nginx: status %s, Location %q; want 403 and the step-up page", res.Status, to)
 	}
-	res = mesh.ask(byURL("GET", "billing.example.com", "/x?y"), mesh.ana(), nil)
+
+	res = mesh.forwardAuth(byURL("GET", "billing.example.com", "/x?y"), mesh.ana(), nil)
 	if to := res.Header.Get("Location"); to != "" {
-		t.Errorf("nginx would redirect a script to %q", to)
+		t.Errorf("Location in the response to nginx for a script = %q, want none", to)
 	}
-	res = mesh.ask(byParts("GET", "billing.example.com", "/x?y"), mesh.ana(), page)
+
+	res = mesh.forwardAuth(byParts("GET", "billing.example.com", "/x?y"), mesh.ana(), page)
 	wantAll(t, "the page through Traefik", res.body, "rd=%2Fx%3Fy&step_up=mfa", confirmButton)
 }
 
-func TestGatewayPrintsTheCommandForAStepUp(t *testing.T) {
+func TestGatewayDenialIncludesStepUpCommand(t *testing.T) {
 	t.Parallel()
 	mesh := newGatewayMesh(t, lineGateway, "us")
 	allow := func(rules string) {
@@ -139,48 +144,51 @@ func TestGatewayPrintsTheCommandForAStepUp(t *testing.T) {
 			rules, 1)))
 	}
 	const command = "`iapmesh login db.example.com --step-up mfa`"
+
 	allow("[{groups: [okta/finance], accounts: [reader]}, {groups: [okta/finance], accounts: [owner], mfa: 1h}]")
-	said, _ := readTunnel(t, mesh.logIn(mesh.ana(), "owner"), "")
-	wantAll(t, "the refusal of an account", said, command)
+	denial, _ := readTunnel(t, mesh.logIn(mesh.ana(), "owner"), "")
+	wantAll(t, "the refusal of an account", denial, command)
 
 	allow(freshFactor)
 	_, res, err := mesh.dial("db.example.com", mesh.port, mesh.ana(), tunnel.HeaderGateways, "postgres")
 	if err == nil || res == nil {
-		t.Fatalf("a connection without a second factor: %v", err)
+		t.Fatalf("dial without MFA: got error %v, want an HTTP refusal", err)
 	}
-	text, _ := io.ReadAll(res.Body) // what is missing fails the test
+	text, _ := io.ReadAll(res.Body) // an incomplete body fails the check below
 	wantAll(t, "the refusal of the tunnel", string(text), command)
 }
 
-func TestMCPClientGetsTheLinkForAStepUp(t *testing.T) {
+func TestMCPClientGetsStepUpLink(t *testing.T) {
 	t.Parallel()
 	routes := strings.NewReplacer("UPSTREAMS", "{url: http://APP}",
 		`[{groups: [okta/eng], tools: [search, "wait_*"]}, {groups: [okta/sre]}]`,
 		"[{groups: [okta/finance], tools: [search]}, {groups: [okta/finance], mfa: 1h}]").Replace(mcpRoutes)
 	mesh := newTestMesh(t, options{routes: routes, app: &mcpServer{}})
 	token := mesh.mint(func(g *session.Grant) { g.Client, g.Route = "https://agent.example/c", "tools" })
-	// A tool that is not listed would never be called, and nobody would learn what it needs.
+	// The tool must be listed. Otherwise the client would never call it, and the user would never learn that
+	// it needs a step-up.
 	wantAll(t, "the list", mesh.do(mesh.callMCP(token, rpc("tools/list", "{}"))).body, `"drop"`)
 	wantAll(t, "the refusal", mesh.do(mesh.callMCP(token, rpc("tools/call", `{"name":"drop"}`))).body,
 		"Open https://auth.example.com/.iapmesh/sign_in?step_up=mfa and then reconnect")
 }
 
-func TestOpenConnectionOutlastsItsSecondFactor(t *testing.T) {
+func TestOpenConnectionSurvivesMFAExpiry(t *testing.T) {
 	t.Parallel()
-	var ahead, asked atomic.Int64
+	var clockOffset, ageQueries atomic.Int64
 	echo := func(c net.Conn) { _, _ = io.Copy(c, c) }
 	routes := withoutGateway(gatewayYAML) + `upstreams: [{url: "tcp://127.0.0.1:TCP"}]` + "\n"
 	mesh := tcpMesh{port: listenTCP(t, echo), testMesh: newTestMesh(t, options{
-		now: func() time.Time { return time.Now().Add(time.Duration(ahead.Load())) },
+		now: func() time.Time { return time.Now().Add(time.Duration(clockOffset.Load())) },
 		age: func() (time.Duration, bool) {
-			asked.Add(1)
+			ageQueries.Add(1)
 			return time.Millisecond, true
 		},
 	})}
-	demand := func(age string) {
+	requireMFA := func(age string) {
 		mesh.apply(mesh.yaml(strings.Replace(routes, "[okta/finance]", "[okta/finance], mfa: "+age, 1)))
 	}
-	demand("1h")
+
+	requireMFA("1h")
 	cookie := mesh.withFactor(50 * time.Minute)
 	ws, _, err := mesh.dial("db.example.com", mesh.port, cookie)
 	if err != nil {
@@ -188,27 +196,28 @@ func TestOpenConnectionOutlastsItsSecondFactor(t *testing.T) {
 	}
 	defer ws.CloseNow()
 
-	ahead.Store(int64(20 * time.Minute))
+	clockOffset.Store(int64(20 * time.Minute))
 	if _, res, _ := mesh.dial("db.example.com", mesh.port, cookie); res == nil ||
 		res.StatusCode != http.StatusForbidden {
-		t.Fatalf("a new connection with a factor of 70 minutes: %v", res)
+		t.Fatalf("new connection with MFA from 70 minutes ago: response %v, want status 403", res)
 	}
-	before := asked.Load()
-	mesh.eventually("it is decided again", func() bool { return asked.Load() > before+2 })
+
+	before := ageQueries.Load()
+	mesh.eventually("the open connection has been re-evaluated", func() bool { return ageQueries.Load() > before+2 })
 	if err := ws.Write(t.Context(), websocket.MessageBinary, []byte("still here")); err != nil {
 		t.Fatal(err)
 	}
 	if data, end := readTunnel(t, ws, "still here"); end != "" {
-		t.Fatalf("the connection has ended with %q: %s", end, data)
+		t.Fatalf("the open connection was closed with %q (data %s), want it to stay open", end, data)
 	}
 
-	demand("30m") // which it did not meet when it was opened
+	requireMFA("30m") // the MFA was already 50 minutes old when the connection was opened
 	if _, end := readTunnel(t, ws, ""); end != "denied" {
-		t.Errorf("after a stricter rule, the connection ends with %q", end)
+		t.Errorf("close reason after a stricter rule = %q, want \"denied\"", end)
 	}
 }
 
-func TestDecisionNamesTheClassWhereRulesReadIt(t *testing.T) {
+func TestDecisionRecordsACRWhenDeniedOrRequired(t *testing.T) {
 	t.Parallel()
 	for allow, want := range map[string]string{
 		"[{groups: [okta/finance], acr: [phr]}]":  "phr",
@@ -218,7 +227,7 @@ func TestDecisionNamesTheClassWhereRulesReadIt(t *testing.T) {
 	} {
 		mesh := newTestMesh(t, options{routes: billingFor(allow, "all")})
 		mesh.get("billing.example.com", "/", mesh.mint(func(g *session.Grant) { g.Identity.ACR = []string{"phr"} }))
-		if got := mesh.kind(audit.KindDecision, 1)[0].Detail["acr"]; got != want {
+		if got := mesh.awaitRecords(audit.KindDecision, 1)[0].Detail["acr"]; got != want {
 			t.Errorf("%s: the record has acr %q, want %q", allow, got, want)
 		}
 	}

@@ -18,8 +18,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// certificateStore holds stored certificates whose ciphertext is their value. It has the proxies eu, us and
-// private.
+// certificateStore is a fake store of certificate secrets, whose ciphertext is the plaintext. Its views
+// contain the proxies eu, us and private.
 type certificateStore struct {
 	settings resource.Settings
 	secrets  map[string]*keyring.Secret
@@ -155,7 +155,7 @@ func TestStoredCertificateOfEachRegion(t *testing.T) {
 	}
 }
 
-func TestStoredCertificatesFollowTheViews(t *testing.T) {
+func TestStoredCertificatesFollowStateChanges(t *testing.T) {
 	t.Parallel()
 	store, c := certificateStore{err: errors.New("wrong key")}, withoutFiles()
 	store.put(keyring.GroupProxies, "apps", validFor("apps", "app.test"))
@@ -175,6 +175,6 @@ func TestStoredCertificatesFollowTheViews(t *testing.T) {
 	store.settings.Certificates = nil
 	store.deliver(c, "eu")
 	if got := commonNameFor(c, "app.test"); got != "" {
-		t.Errorf("certificate = %q, although Settings no longer names it", got)
+		t.Errorf("certificate after its removal from Settings = %q, want none", got)
 	}
 }

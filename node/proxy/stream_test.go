@@ -25,8 +25,9 @@ import (
 	"github.com/iapmesh/iapmesh/node/proxy"
 )
 
-// cutWithin is how soon a stream must end once its permission has. It takes milliseconds, so a busy machine
-// cannot reach this limit; a stream that only ends with a periodic check or a timeout can.
+// cutWithin is how soon a stream must be closed after it loses access. Closing takes milliseconds, so even
+// a busy machine stays below this limit, but a stream that is closed only by a periodic check or a timeout
+// can exceed it.
 const cutWithin = 20 * time.Second
 
 func (mesh *testMesh) webSocket(cookie *http.Cookie) *websocket.Conn {
@@ -38,13 +39,13 @@ func (mesh *testMesh) webSocket(cookie *http.Cookie) *websocket.Conn {
 		mesh.t.Fatal(err)
 	}
 	if res.Header.Get("X-Request-Id") == "" || res.Header.Get("X-Iapmesh-Region") != "eu-west" {
-		mesh.t.Errorf("%v", res.Header)
+		mesh.t.Errorf("handshake response headers = %v, want X-Request-Id and X-Iapmesh-Region eu-west", res.Header)
 	}
 	mesh.t.Cleanup(func() { c.CloseNow() })
 	return c
 }
 
-func TestWebSocketsPassAndEndWithTheirPermission(t *testing.T) {
+func TestWebSocketIsProxiedUntilAccessIsLost(t *testing.T) {
 	t.Parallel()
 	for name, end := range map[string]func(mesh *testMesh, sid string){
 		"the session is revoked": func(mesh *testMesh, sid string) { mesh.revoke(sid) },
@@ -78,55 +79,60 @@ func TestWebSocketsPassAndEndWithTheirPermission(t *testing.T) {
 			mesh := newTestMesh(t, options{})
 			cookie, sid := mesh.signInAs("okta/finance")
 			c := mesh.webSocket(cookie)
+
 			for i := range 3 {
 				message := fmt.Sprint("hello ", i)
 				if err := c.Write(t.Context(), websocket.MessageText, []byte(message)); err != nil {
 					t.Fatal(err)
 				}
 				if _, got, err := c.Read(t.Context()); err != nil || string(got) != message {
-					t.Fatalf("%q: %v", got, err)
+					t.Fatalf("echo = %q, error %v; want %q", got, err, message)
 				}
 			}
+
 			start := time.Now()
 			end(mesh, sid)
 			ctx, cancel := context.WithTimeout(t.Context(), patience)
 			defer cancel()
 			if _, _, err := c.Read(ctx); websocket.CloseStatus(err) != websocket.StatusPolicyViolation {
-				t.Fatalf("the WebSocket was not closed for a violation of policy: %v", err)
+				t.Fatalf("read after access was lost: got error %v, want a close with StatusPolicyViolation", err)
 			}
 			if took := time.Since(start); took > cutWithin {
-				t.Errorf("cut after %s, want at most %s", took, cutWithin)
+				t.Errorf("the WebSocket was closed after %s, want at most %s", took, cutWithin)
 			}
-			o := mesh.kind("outcome", 1)[0]
+
+			o := mesh.awaitRecords("outcome", 1)[0]
 			if o.Status != http.StatusSwitchingProtocols || o.Reason == "" || o.BytesIn == 0 || o.BytesOut == 0 {
-				t.Errorf("outcome %+v", o)
+				t.Errorf("outcome record = %+v, want status 101, a reason, and bytes in both directions", o)
 			}
-			mesh.eventually("nothing is open", func() bool { s := mesh.live.Stats(nil); return s.Streams+s.Requests == 0 })
+			mesh.eventually("no stream or request is open", func() bool { s := mesh.live.Stats(nil); return s.Streams+s.Requests == 0 })
 		})
 	}
 }
 
-// Large buffers come and go while a WebSocket is open.
+// The proxy acquires and releases large buffers while a WebSocket is open, so the message sizes go up and
+// down.
 func TestWebSocketsPassMessagesOfAllSizes(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
 	socket := mesh.webSocket(mesh.ana())
 	socket.SetReadLimit(-1)
+
 	for _, size := range []int{0, 1, 1000, 1024, 1025, 16 << 10, 40_000, 1 << 20, 3, 1 << 20} {
 		message := bytes.Repeat([]byte("message "), size/8+1)[:size]
 		if err := socket.Write(t.Context(), websocket.MessageBinary, message); err != nil {
 			t.Fatal(err)
 		}
 		if _, got, err := socket.Read(t.Context()); err != nil || !bytes.Equal(got, message) {
-			t.Fatalf("%d bytes: %d came back: %v", size, len(got), err)
+			t.Fatalf("echo of a message of %d bytes: got %d bytes, error %v; want the same message", size, len(got), err)
 		}
 	}
 }
 
-// A close frame can come between two frames of the application alone.
-func TestAWebSocketIsToldWhyWhereItsFramesAllow(t *testing.T) {
+// The proxy can insert a close frame only between two complete frames of the application.
+func TestWebSocketCloseFrameIsSentOnlyAtFrameBoundary(t *testing.T) {
 	t.Parallel()
-	frame := func(size int) []byte { // a text of the application
+	frame := func(size int) []byte { // a text frame from the application
 		head := []byte{0x81, byte(size)}
 		if size > 65535 {
 			head = binary.BigEndian.AppendUint64([]byte{0x81, 127}, uint64(size))
@@ -135,11 +141,12 @@ func TestAWebSocketIsToldWhyWhereItsFramesAllow(t *testing.T) {
 		}
 		return append(head, bytes.Repeat([]byte("x"), size)...)
 	}
+
 	all := slices.Concat(frame(0), frame(1), frame(125), frame(126), frame(65535), frame(65536), []byte{0x89, 0}, frame(3))
-	told := []byte("\x88\x0f\x03\xf0session_ended")
+	closeFrame := []byte("\x88\x0f\x03\xf0session_ended")
 	for name, tc := range map[string]struct{ sent, then []byte }{
-		"before the first frame":        {nil, told},
-		"between frames":                {all, told},
+		"before the first frame":        {nil, closeFrame},
+		"between frames":                {all, closeFrame},
 		"within a header":               {all[:len(all)-4], nil},
 		"within a payload":              {all[:len(all)-1], nil},
 		"within a long header":          {frame(65536)[:9], nil},
@@ -154,13 +161,14 @@ func TestAWebSocketIsToldWhyWhereItsFramesAllow(t *testing.T) {
 				}
 				defer c.Close()
 				_, _ = io.WriteString(c, "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n")
-				for rest := tc.sent; len(rest) > 0; { // the proxy gets headers in pieces
+				for rest := tc.sent; len(rest) > 0; { // split the writes, so that the proxy reads partial frame headers
 					n := min(len(rest), 1+len(rest)/7)
 					_, _ = c.Write(rest[:n])
 					rest = rest[n:]
 				}
 				_, _ = io.Copy(io.Discard, c)
 			})})
+
 			cookie, sid := mesh.signInAs("okta/finance")
 			r := mesh.request(http.MethodGet, "billing.example.com", "/ws", cookie)
 			r.Header.Set("Connection", "Upgrade")
@@ -170,21 +178,23 @@ func TestAWebSocketIsToldWhyWhereItsFramesAllow(t *testing.T) {
 				t.Fatal(res, err)
 			}
 			defer res.Body.Close()
+
 			if got := make([]byte, len(tc.sent)); len(got) > 0 {
 				if _, err := io.ReadFull(res.Body, got); err != nil || !bytes.Equal(got, tc.sent) {
-					t.Fatalf("what the application sent was changed: %v", err)
+					t.Fatalf("the frames received differ from those that the application sent (read error: %v)", err)
 				}
 			}
+
 			mesh.revoke(sid)
 			if then, _ := io.ReadAll(res.Body); !bytes.Equal(then, tc.then) {
-				t.Errorf("then came %q, want %q", then, tc.then)
+				t.Errorf("data after the revocation = %q, want %q", then, tc.then)
 			}
 		})
 	}
 }
 
-// A client that reads nothing must not keep its WebSocket either: the connection itself is closed.
-func TestAWebSocketWhoseClientIsStuckEnds(t *testing.T) {
+// A client that does not read cannot receive a close frame, so the proxy must close the connection itself.
+func TestRevocationClosesWebSocketOfStalledClient(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{app: http.HandlerFunc(func(rw http.ResponseWriter, r *http.Request) {
 		c, err := websocket.Accept(rw, r, &websocket.AcceptOptions{InsecureSkipVerify: true})
@@ -195,14 +205,16 @@ func TestAWebSocketWhoseClientIsStuckEnds(t *testing.T) {
 		for c.Write(context.Background(), websocket.MessageBinary, make([]byte, 1<<20)) == nil {
 		}
 	})})
+
 	cookie, sid := mesh.signInAs("okta/finance")
 	mesh.webSocket(cookie)
-	mesh.eventually("it is open", func() bool { return mesh.live.Stats(nil).Streams == 1 })
+	mesh.eventually("the WebSocket is open", func() bool { return mesh.live.Stats(nil).Streams == 1 })
+
 	mesh.revoke(sid)
-	mesh.eventually("it is closed", func() bool { return mesh.live.Stats(nil).Streams == 0 })
+	mesh.eventually("the WebSocket is closed", func() bool { return mesh.live.Stats(nil).Streams == 0 })
 }
 
-func TestServerSentEventsStreamAndEnd(t *testing.T) {
+func TestServerSentEventsStreamUntilRevocation(t *testing.T) {
 	t.Parallel()
 	for _, http2 := range []bool{false, true} {
 		t.Run(fmt.Sprint("HTTP/2 ", http2), func(t *testing.T) {
@@ -216,6 +228,7 @@ func TestServerSentEventsStreamAndEnd(t *testing.T) {
 				t.Fatal(err)
 			}
 			defer res.Body.Close()
+
 			lines := bufio.NewScanner(res.Body)
 			for seen := 0; seen < 3 && lines.Scan(); {
 				if strings.HasPrefix(lines.Text(), "data:") {
@@ -223,26 +236,28 @@ func TestServerSentEventsStreamAndEnd(t *testing.T) {
 				}
 			}
 			if s := mesh.live.Stats(nil); s.Streams != 1 {
-				t.Errorf("%+v", s)
+				t.Errorf("live stats = %+v, want 1 open stream", s)
 			}
+
 			start := time.Now()
 			mesh.revoke(sid)
 			for lines.Scan() {
 			}
 			if lines.Err() == nil {
-				t.Error("ended as if it were whole")
+				t.Error("the revoked stream ended cleanly, want a read error")
 			}
 			if took := time.Since(start); took > cutWithin {
-				t.Errorf("cut after %s, want at most %s", took, cutWithin)
+				t.Errorf("the stream was closed after %s, want at most %s", took, cutWithin)
 			}
-			if o := mesh.kind("outcome", 1)[0]; o.Status != 200 || !strings.Contains(o.Reason, "revoked") {
-				t.Errorf("outcome %+v", o)
+
+			if o := mesh.awaitRecords("outcome", 1)[0]; o.Status != 200 || !strings.Contains(o.Reason, "revoked") {
+				t.Errorf("outcome record = %+v, want status 200 and a reason with \"revoked\"", o)
 			}
 		})
 	}
 }
 
-func TestAShortAnswerOfUnknownLengthGoesOutInOnePiece(t *testing.T) {
+func TestShortChunkedResponseIsSentWithoutFlush(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{app: http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		c, _, err := http.NewResponseController(w).Hijack()
@@ -253,12 +268,14 @@ func TestAShortAnswerOfUnknownLengthGoesOutInOnePiece(t *testing.T) {
 		defer c.Close()
 		_, _ = io.WriteString(c, "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n0\r\n\r\n")
 	})})
+
 	r := mesh.request(http.MethodGet, "open.example.com", "/", nil)
 	r.RequestURI, r.RemoteAddr = "/", "127.0.0.1:5"
 	res := httptest.NewRecorder()
 	mesh.proxy.ServeHTTP(res, r)
+
 	if res.Body.String() != "hello" || res.Flushed {
-		t.Errorf("%d %q, sent in parts: %v", res.Code, res.Body, res.Flushed)
+		t.Errorf("status %d, body %q, flushed %v; want \"hello\" without a flush", res.Code, res.Body, res.Flushed)
 	}
 }
 
@@ -272,6 +289,7 @@ func TestUploadsStreamBothWays(t *testing.T) {
 			r := mesh.request(http.MethodPost, "billing.example.com", "/upload?progress=1000000", mesh.ana())
 			piece, feed := io.Pipe()
 			r.Body, r.ContentLength = piece, -1
+
 			go func() {
 				for len(body) > 0 {
 					n := min(len(body), 1<<18)
@@ -283,19 +301,22 @@ func TestUploadsStreamBothWays(t *testing.T) {
 				feed.Close()
 			}()
 			sum := sha256.Sum256(body)
+
 			res := mesh.do(r)
 			if !strings.Contains(res.body, hex.EncodeToString(sum[:])) || strings.Count(res.body, "\n") < 4 {
-				t.Errorf("%d %s", res.StatusCode, res.body)
+				t.Errorf("status %d, body %s; want at least 4 lines of progress and the upload's SHA-256",
+					res.StatusCode, res.body)
 			}
-			if o := mesh.kind("outcome", 1)[0]; o.BytesIn != 4<<20 || o.BytesOut != int64(len(res.body)) {
-				t.Errorf("outcome %+v", o)
+			if o := mesh.awaitRecords("outcome", 1)[0]; o.BytesIn != 4<<20 || o.BytesOut != int64(len(res.body)) {
+				t.Errorf("outcome record = %+v, want 4 MiB in and %d bytes out", o, len(res.body))
 			}
 		})
 	}
 }
 
-// The client has stopped sending, and so nothing would ever end the read of its body.
-func TestAnUploadWhoseClientIsStuckEnds(t *testing.T) {
+// The client has stopped sending, so the read of its body would block forever unless the proxy interrupts
+// it.
+func TestRevocationAbortsStalledUpload(t *testing.T) {
 	t.Parallel()
 	for _, http2 := range []bool{false, true} {
 		t.Run(fmt.Sprint("HTTP/2 ", http2), func(t *testing.T) {
@@ -306,6 +327,7 @@ func TestAnUploadWhoseClientIsStuckEnds(t *testing.T) {
 			piece, feed := io.Pipe()
 			defer feed.Close()
 			r.Body, r.ContentLength = piece, -1
+
 			answered := make(chan int, 1)
 			go func() {
 				res, err := mesh.server.Client().Transport.RoundTrip(r)
@@ -316,26 +338,28 @@ func TestAnUploadWhoseClientIsStuckEnds(t *testing.T) {
 				res.Body.Close()
 				answered <- res.StatusCode
 			}()
+
 			if _, err := feed.Write(make([]byte, 100)); err != nil {
 				t.Fatal(err)
 			}
-			mesh.eventually("it is open", func() bool { return mesh.live.Stats(nil).Requests == 1 })
+			mesh.eventually("the upload is in progress", func() bool { return mesh.live.Stats(nil).Requests == 1 })
+
 			mesh.revoke(sid)
 			select {
 			case status := <-answered:
 				if status != http.StatusForbidden {
-					t.Errorf("status %d", status)
+					t.Errorf("status of the revoked upload = %d, want 403", status)
 				}
 			case <-time.After(patience):
-				t.Fatal("the upload goes on")
+				t.Fatal("timed out waiting for the revocation to abort the upload")
 			}
-			mesh.eventually("nothing is open", func() bool { return mesh.live.Stats(nil).Requests == 0 })
+			mesh.eventually("no request is open", func() bool { return mesh.live.Stats(nil).Requests == 0 })
 		})
 	}
 }
 
-// Otherwise a few clients could keep all connections of an application busy.
-func TestABodyMayNotStopInTheMiddle(t *testing.T) {
+// Without this timeout, a few clients could occupy all connections of an application.
+func TestStalledRequestBodyTimesOut(t *testing.T) {
 	t.Parallel()
 	for _, http2 := range []bool{false, true} {
 		for _, size := range []int64{1000, -1} {
@@ -343,20 +367,22 @@ func TestABodyMayNotStopInTheMiddle(t *testing.T) {
 				t.Parallel()
 				mesh := newTestMesh(t, options{http2: http2,
 					routes: strings.Replace(routesYAML, "name: open\n", "name: open\nbody_timeout: 20ms\n", 1)})
+
 				r := mesh.request(http.MethodPost, "open.example.com", "/upload", nil)
 				piece, feed := io.Pipe()
 				defer feed.Close()
 				r.Body, r.ContentLength = piece, size
 				go func() { _, _ = feed.Write(make([]byte, 100)) }()
+
 				if res := mesh.do(r); res.StatusCode != http.StatusRequestTimeout || res.code() != "slow_body" {
-					t.Errorf("%d %s", res.StatusCode, res.body)
+					t.Errorf("status %d, body %s; want 408 with the code slow_body", res.StatusCode, res.body)
 				}
 			})
 		}
 	}
 }
 
-func TestAClientThatLeavesEndsTheApplicationsWork(t *testing.T) {
+func TestClientDisconnectCancelsUpstreamRequest(t *testing.T) {
 	t.Parallel()
 	began, left := make(chan struct{}), make(chan struct{})
 	mesh := newTestMesh(t, options{app: http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
@@ -364,6 +390,7 @@ func TestAClientThatLeavesEndsTheApplicationsWork(t *testing.T) {
 		<-r.Context().Done()
 		close(left)
 	})})
+
 	ctx, cancel := context.WithCancel(t.Context())
 	r := mesh.request(http.MethodGet, "billing.example.com", "/", mesh.ana()).WithContext(ctx)
 	go func() {
@@ -371,19 +398,21 @@ func TestAClientThatLeavesEndsTheApplicationsWork(t *testing.T) {
 			res.Body.Close()
 		}
 	}()
+
 	<-began
 	cancel()
 	select {
 	case <-left:
 	case <-time.After(patience):
-		t.Fatal("the application works on")
+		t.Fatal("timed out waiting for the upstream request to be canceled")
 	}
-	if o := mesh.kind("outcome", 1)[0]; o.Status != 499 {
-		t.Errorf("outcome %+v", o)
+
+	if o := mesh.awaitRecords("outcome", 1)[0]; o.Status != 499 {
+		t.Errorf("outcome record = %+v, want status 499", o)
 	}
 }
 
-func TestWhatApplicationsMayAnswer(t *testing.T) {
+func TestProxyRelaysTrailersRedirectsAndPartialResponses(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{app: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		switch r.URL.Path {
@@ -414,29 +443,33 @@ func TestWhatApplicationsMayAnswer(t *testing.T) {
 	r.Body, r.ContentLength = io.NopCloser(strings.NewReader("a")), -1
 	r.Trailer = http.Header{"X-Theirs": {"b"}}
 	if res := mesh.do(r); res.body != "body" || res.Trailer.Get("X-Sum") != "ab" {
-		t.Errorf("trailers: %q %v", res.body, res.Trailer)
+		t.Errorf("response with trailers: body %q, trailers %v; want \"body\" and X-Sum: ab", res.body, res.Trailer)
 	}
+
 	if res := mesh.get("billing.example.com", "/redirect", cookie); res.StatusCode != 302 ||
 		res.Header.Get("Location") != "https://elsewhere.example.com/" {
-		t.Errorf("redirect: %d %v", res.StatusCode, res.Header)
+		t.Errorf("redirect: status %d, headers %v; want 302 with the Location unchanged", res.StatusCode, res.Header)
 	}
+
 	r = mesh.request(http.MethodGet, "billing.example.com", "/gzip", cookie)
 	r.Header.Set("Accept-Encoding", "br")
 	if res := mesh.do(r); res.Header.Get("Content-Encoding") != "br" {
-		t.Errorf("encoding: %v", res.Header)
+		t.Errorf("response headers = %v, want Content-Encoding: br", res.Header)
 	}
+
 	r = mesh.request(http.MethodPut, "billing.example.com", "/continue", cookie)
 	r.Header.Set("Expect", "100-continue")
 	r.Body, r.ContentLength = io.NopCloser(strings.NewReader("body")), 4
 	if res := mesh.do(r); res.body != "100-continue body" {
-		t.Errorf("expect: %d %q", res.StatusCode, res.body)
-	}
-	if res := mesh.get("billing.example.com", "/abort", cookie); res.StatusCode != http.StatusBadGateway ||
-		res.code() != "upstream_unreachable" {
-		t.Errorf("abort: %d %v", res.StatusCode, res.Header)
+		t.Errorf("request with Expect: status %d, body %q; want \"100-continue body\"", res.StatusCode, res.body)
 	}
 
-	// What is there of a body goes out, whatever its length says.
+	if res := mesh.get("billing.example.com", "/abort", cookie); res.StatusCode != http.StatusBadGateway ||
+		res.code() != "upstream_unreachable" {
+		t.Errorf("aborted response: status %d, headers %v; want 502 upstream_unreachable", res.StatusCode, res.Header)
+	}
+
+	// The part of a body that has arrived is forwarded immediately, even if Content-Length announces more.
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	res, err := mesh.server.Client().Transport.RoundTrip(mesh.request(http.MethodGet, "billing.example.com",
@@ -447,11 +480,11 @@ func TestWhatApplicationsMayAnswer(t *testing.T) {
 	defer res.Body.Close()
 	first := make([]byte, 5)
 	if _, err := io.ReadFull(res.Body, first); err != nil || string(first) != "first" {
-		t.Errorf("slow: %q %v", first, err)
+		t.Errorf("start of a slow body = %q, error %v; want \"first\"", first, err)
 	}
 }
 
-func TestApplicationsThatDoNotAnswer(t *testing.T) {
+func TestSlowOrDownUpstreamReturnsGatewayError(t *testing.T) {
 	t.Parallel()
 	stuck := make(chan struct{})
 	defer close(stuck)
@@ -477,20 +510,22 @@ allow: [{anyone: true}]
 			}
 		}),
 	})
+
 	if res := mesh.get("slow.example.com", "/", nil); res.StatusCode != http.StatusGatewayTimeout ||
 		res.code() != "upstream_timeout" {
-		t.Errorf("slow: %d %v", res.StatusCode, res.Header)
+		t.Errorf("slow upstream: status %d, headers %v; want 504 upstream_timeout", res.StatusCode, res.Header)
 	}
+
 	if res := mesh.get("down.example.com", "/", nil); res.StatusCode != http.StatusBadGateway ||
 		res.code() != "upstream_unreachable" {
-		t.Errorf("down: %d %v", res.StatusCode, res.Header)
+		t.Errorf("unreachable upstream: status %d, headers %v; want 502 upstream_unreachable", res.StatusCode, res.Header)
 	}
-	if down := mesh.kind("outcome", 2)[1]; !strings.Contains(down.Reason, "connection refused") {
-		t.Errorf("outcome %+v", down)
+	if down := mesh.awaitRecords("outcome", 2)[1]; !strings.Contains(down.Reason, "connection refused") {
+		t.Errorf("outcome record = %+v, want a reason with \"connection refused\"", down)
 	}
 }
 
-// Of two instances, one is down or restarts: no user should notice.
+// Users should not notice if one of two instances is down or restarting.
 func TestRequestsGoToAnotherUpstreamIfOneIsDown(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: `---
@@ -500,17 +535,20 @@ hosts: [two.example.com]
 upstreams: [{url: "http://127.0.0.1:1", region: eu-west}, {url: "http://APP", region: us-east}]
 allow: [{anyone: true}]
 `})
+
 	for range 10 {
 		r := mesh.request(http.MethodPost, "two.example.com", "/upload", nil)
 		r.Body, r.ContentLength = io.NopCloser(strings.NewReader("body")), 4
 		if res := mesh.do(r); res.StatusCode != http.StatusOK || !strings.Contains(res.body, "4") {
-			t.Errorf("%d %s", res.StatusCode, res.body)
+			t.Errorf("upload: status %d, body %s; want 200 and 4 bytes received", res.StatusCode, res.body)
 		}
 	}
+
 	app := "http://" + mesh.app.Listener.Addr().String()
-	decision, outcome := mesh.kind("decision", 1)[0], mesh.kind("outcome", 1)[0]
+	decision, outcome := mesh.awaitRecords("decision", 1)[0], mesh.awaitRecords("outcome", 1)[0]
 	if outcome.Kind == "outcome" && decision.Destination != "http://127.0.0.1:1" || outcome.Destination != app {
-		t.Errorf("recorded %q, then %q, want %q", decision.Destination, outcome.Destination, app)
+		t.Errorf("recorded destinations: decision %q, outcome %q; want the dead upstream, then %q",
+			decision.Destination, outcome.Destination, app)
 	}
 
 	registry := prometheus.NewRegistry()
@@ -521,9 +559,10 @@ allow: [{anyone: true}]
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	r := mesh.request(http.MethodGet, "two.example.com", "/", nil)
 	r.RequestURI, r.RemoteAddr = "/", "127.0.0.1:5"
-	p.ServeHTTP(&nowhere{header: http.Header{}}, r)
+	p.ServeHTTP(&discardWriter{header: http.Header{}}, r)
 	if err := testutil.GatherAndCompare(registry, strings.NewReader(fmt.Sprintf(`
 # HELP iapmesh_upstream_healthy 1 if this node sends requests to the upstream, 0 while it is left out because it failed.
 # TYPE iapmesh_upstream_healthy gauge
@@ -532,12 +571,15 @@ iapmesh_upstream_healthy{route="two",upstream=%q} 1
 `, app)), "iapmesh_upstream_healthy"); err != nil {
 		t.Error(err)
 	}
+
 	if got := p.FailingUpstreams(); len(got) != 0 {
-		t.Errorf("reported at once: %v", got)
+		t.Errorf("FailingUpstreams right after the failure = %v, want none yet", got)
 	}
+
 	passed.Store(int64(time.Minute))
 	if got := p.FailingUpstreams(); len(got) != 1 || got[0].Route != "two" || got[0].Upstream != "http://127.0.0.1:1" ||
 		!strings.Contains(got[0].Err.Error(), "connection refused") {
-		t.Errorf("reported: %v", got)
+		t.Errorf("FailingUpstreams a minute later = %v, want only 127.0.0.1:1 of route two, with \"connection refused\"",
+			got)
 	}
 }

@@ -18,7 +18,8 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 )
 
-// svids makes a trust domain, and returns its bundle and a function that makes certificates of spiffe://ID.
+// svids creates the SPIFFE trust domain example.com. It returns the domain's bundle, and a function that
+// issues an X.509 SVID for an ID path.
 func svids(t *testing.T) (bundle string, issue func(id string, from time.Time, life time.Duration) *tls.Certificate) {
 	t.Helper()
 	certify := func(template, parent *x509.Certificate, by *ecdsa.PrivateKey) (*x509.Certificate, *ecdsa.PrivateKey) {
@@ -39,6 +40,7 @@ func svids(t *testing.T) (bundle string, issue func(id string, from time.Time, l
 		}
 		return c, key
 	}
+
 	now := time.Now()
 	ca, caKey := certify(&x509.Certificate{SerialNumber: big.NewInt(1), IsCA: true, BasicConstraintsValid: true,
 		KeyUsage: x509.KeyUsageCertSign, NotBefore: now.Add(-24 * time.Hour), NotAfter: now.Add(24 * time.Hour)}, nil, nil)
@@ -47,6 +49,7 @@ func svids(t *testing.T) (bundle string, issue func(id string, from time.Time, l
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	return string(b), func(id string, from time.Time, life time.Duration) *tls.Certificate {
 		c, key := certify(&x509.Certificate{SerialNumber: big.NewInt(2), URIs: []*url.URL{{Scheme: "spiffe",
 			Host: "example.com", Path: id}}, KeyUsage: x509.KeyUsageDigitalSignature, NotBefore: from,
@@ -55,7 +58,7 @@ func svids(t *testing.T) (bundle string, issue func(id string, from time.Time, l
 	}
 }
 
-func TestAServiceShowsACertificate(t *testing.T) {
+func TestServiceAuthenticatesWithX509SVID(t *testing.T) {
 	t.Parallel()
 	bundle, issue := svids(t)
 	const yaml = `---
@@ -71,38 +74,40 @@ identity_providers: [okta]
 allow: [{services: [invoicer]}, {users: [okta/00u1]}]
 assertion: {claim_headers: {X-Forwarded-User: subject}}
 `
+
 	routes := routesYAML + strings.Replace(yaml, "KEYS", bundle, 1)
 	now := time.Now()
 	good := issue("/invoicer", now.Add(-time.Minute), time.Hour)
 	for name, tc := range map[string]struct {
-		shown     *tls.Certificate
-		left      time.Duration // instead of shown: its own, which ends so long after the subtest has begun
-		user      bool          // the request has a user's cookie
-		behind    bool          // a trusted proxy
-		page      bool          // a page of another site sends the request
-		want      int
-		subject   string
-		connected bool // the connection stays open
+		clientCert       *tls.Certificate
+		expiresIn        time.Duration // if set, the client certificate is issued when the subtest starts, and expires this much later
+		user             bool          // the request has a user's cookie
+		fromTrustedProxy bool          // the request comes from a trusted proxy
+		page             bool          // a page of another site sends the request
+		want             int
+		subject          string
+		connected        bool // the connection stays open
 	}{
-		"its own":                   {shown: good, want: 200, subject: "service/invoicer", connected: true},
-		"its own, by a page":        {shown: good, page: true, want: 403, connected: true},
-		"its own, soon over":        {left: 2 * time.Minute, want: 200, subject: "service/invoicer"},
-		"its own, expired":          {shown: issue("/invoicer", now.Add(-2*time.Hour), time.Hour), want: 401},
-		"its own, and a cookie":     {shown: good, user: true, want: 200, subject: "okta/00u1", connected: true},
-		"a trusted proxy's":         {shown: good, behind: true, want: 401, connected: true},
-		"of another service":        {shown: issue("/other", now.Add(-time.Minute), time.Hour), want: 401, connected: true},
-		"none":                      {shown: &tls.Certificate{}, want: 401},
-		"none, and a user's cookie": {shown: &tls.Certificate{}, user: true, want: 200, subject: "okta/00u1", connected: true},
+		"its own":                   {clientCert: good, want: 200, subject: "service/invoicer", connected: true},
+		"its own, by a page":        {clientCert: good, page: true, want: 403, connected: true},
+		"its own, soon over":        {expiresIn: 2 * time.Minute, want: 200, subject: "service/invoicer"},
+		"its own, expired":          {clientCert: issue("/invoicer", now.Add(-2*time.Hour), time.Hour), want: 401},
+		"its own, and a cookie":     {clientCert: good, user: true, want: 200, subject: "okta/00u1", connected: true},
+		"a trusted proxy's":         {clientCert: good, fromTrustedProxy: true, want: 401, connected: true},
+		"of another service":        {clientCert: issue("/other", now.Add(-time.Minute), time.Hour), want: 401, connected: true},
+		"none":                      {clientCert: &tls.Certificate{}, want: 401},
+		"none, and a user's cookie": {clientCert: &tls.Certificate{}, user: true, want: 200, subject: "okta/00u1", connected: true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			mesh := newTestMesh(t, options{routes: routes})
-			if tc.left > 0 {
-				tc.shown = issue("/invoicer", time.Now().Add(tc.left-time.Hour), time.Hour)
+			if tc.expiresIn > 0 {
+				tc.clientCert = issue("/invoicer", time.Now().Add(tc.expiresIn-time.Hour), time.Hour)
 			}
-			if tc.behind {
+			if tc.fromTrustedProxy {
 				mesh.apply(strings.Replace(settingsYAML, "name: mesh", "name: mesh\ntrusted_proxies: [127.0.0.0/8]", 1) + routes)
 			}
+
 			address, _ := mesh.serve(t)
 			for _, version := range []int{1, 2} {
 				connections := 0
@@ -110,10 +115,11 @@ assertion: {claim_headers: {X-Forwarded-User: subject}}
 					InsecureSkipVerify: true, ServerName: "shop.example.com",
 					GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
 						connections++
-						return tc.shown, nil
+						return tc.clientCert, nil
 					},
 				}}
 				defer transport.CloseIdleConnections()
+
 				for range 2 {
 					r, err := http.NewRequestWithContext(t.Context(), http.MethodGet, "https://"+address+"/", nil)
 					if err != nil {
@@ -126,6 +132,7 @@ assertion: {claim_headers: {X-Forwarded-User: subject}}
 					if tc.page {
 						r.Header.Set("Origin", "https://evil.example")
 					}
+
 					res, err := transport.RoundTrip(r)
 					if err != nil {
 						t.Fatal(err)
@@ -133,16 +140,19 @@ assertion: {claim_headers: {X-Forwarded-User: subject}}
 					body, err := io.ReadAll(res.Body)
 					res.Body.Close()
 					if err != nil || res.StatusCode != tc.want || res.ProtoMajor != version {
-						t.Fatalf("%s %d %s: %v", res.Proto, res.StatusCode, body, err)
+						t.Fatalf("got %s %d, body %s, error %v; want HTTP/%d %d",
+							res.Proto, res.StatusCode, body, err, version, tc.want)
 					}
 					if tc.subject != "" {
 						if e := (response{res, string(body)}).echo(t); e.Headers.Get("X-Forwarded-User") != tc.subject {
-							t.Errorf("the application got %v", e.Headers)
+							t.Errorf("the application got headers %v, want X-Forwarded-User %s", e.Headers, tc.subject)
 						}
 					}
 				}
+
 				if (connections == 1) != tc.connected {
-					t.Errorf("HTTP/%d: %d connections for two requests", version, connections)
+					t.Errorf("HTTP/%d: two requests used %d connections, want the connection reused: %v",
+						version, connections, tc.connected)
 				}
 			}
 		})

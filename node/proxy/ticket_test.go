@@ -5,10 +5,12 @@ import (
 	"testing"
 )
 
-// A page under the address of a ticket could be read by the application's scripts, whoever answers.
-func TestTheAddressOfATicketIsLeftWhateverIsWrong(t *testing.T) {
+// The application's scripts could read the ticket from the URL of a page, so even a failed handoff
+// redirects to a URL without the ticket.
+func TestFailedHandoffRedirectsAwayFromTicketURL(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
+
 	for name, r := range map[string]*http.Request{
 		"a spelling": mesh.request(http.MethodGet, "billing.example.com", "/.iapmesh/hand%6fff?ticket=x", nil),
 		"a host":     mesh.request(http.MethodGet, "nowhere.example.com", "/.iapmesh/handoff?ticket=x", nil),
@@ -17,7 +19,7 @@ func TestTheAddressOfATicketIsLeftWhateverIsWrong(t *testing.T) {
 		res := mesh.do(r)
 		want := "/.iapmesh/handoff?request=" + res.Header.Get("X-Request-Id")
 		if res.StatusCode != http.StatusFound || res.Header.Get("Location") != want {
-			t.Errorf("%s: %d %v", name, res.StatusCode, res.Header)
+			t.Errorf("%s: status %d, headers %v; want 302 to %s", name, res.StatusCode, res.Header, want)
 		}
 	}
 }

@@ -20,7 +20,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// scriptedLogin is a gateway that reads an account, and what should happen to its login.
+// scriptedLogin is a fake gateway. It reads one line with an account and the outcome that the login should
+// have, such as "reader fails".
 func scriptedLogin(s *gateway.Stream) error {
 	line, _ := bufio.NewReader(s.Client).ReadString('\n')
 	account, step, _ := strings.Cut(strings.TrimSpace(line), " ")
@@ -70,7 +71,7 @@ func TestTrafficCountsEachGatewayLoginOnce(t *testing.T) {
 				_ = ws.CloseNow()
 			}
 
-			reader.Window.Until = mesh.kind(audit.KindDecision, 0)[0].Time.Add(30 * time.Minute)
+			reader.Window.Until = mesh.awaitRecords(audit.KindDecision, 0)[0].Time.Add(30 * time.Minute)
 			mesh.eventually("5 requests, 2 errors and 1 refusal are counted", func() bool {
 				routes, _ := reader.Totals(t.Context(), func(string) bool { return true })
 				c := routes["db"]

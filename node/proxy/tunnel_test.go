@@ -16,7 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// tcpRoutesYAML: PORT is the port of the TCP application.
+// tcpRoutesYAML adds two TCP routes. The placeholder TCP is replaced with the port of the TCP application.
 const tcpRoutesYAML = routesYAML + `---
 kind: Route
 name: db
@@ -43,8 +43,8 @@ type tcpMesh struct {
 	port string
 }
 
-// newTCPMesh has an application which says "hello" first, and then answers with what it has read when the client
-// has sent everything.
+// newTCPMesh returns a mesh whose TCP application sends "hello ", reads until the client has finished
+// sending, and then echoes everything.
 func newTCPMesh(t *testing.T) tcpMesh {
 	t.Helper()
 	return newTCPMeshOf(t, options{}, func(c net.Conn) {
@@ -63,7 +63,7 @@ func newTCPMeshOf(t testing.TB, o options, serve func(net.Conn)) tcpMesh {
 	return mesh
 }
 
-// listenTCP runs an application, and returns its port.
+// listenTCP runs a TCP application that handles each connection with serve, and returns its port.
 func listenTCP(t testing.TB, serve func(net.Conn)) string {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
@@ -71,6 +71,7 @@ func listenTCP(t testing.TB, serve func(net.Conn)) string {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { l.Close() })
+
 	go func() {
 		for {
 			c, err := l.Accept()
@@ -83,6 +84,7 @@ func listenTCP(t testing.TB, serve func(net.Conn)) string {
 			}()
 		}
 	}()
+
 	_, port, err := net.SplitHostPort(l.Addr().String())
 	if err != nil {
 		t.Fatal(err)
@@ -108,13 +110,15 @@ func (mesh tcpMesh) dial(host, port string, cookie *http.Cookie, headers ...stri
 		&websocket.DialOptions{Host: host, HTTPHeader: h, HTTPClient: mesh.server.Client()})
 }
 
-// connect returns the user's end of a connection, and how its tunnel ended.
+// connect opens a tunnel. It returns the user's end of the connection, and a channel that receives the
+// tunnel's result.
 func (mesh tcpMesh) connect(cookie *http.Cookie) (*net.TCPConn, <-chan error) {
 	mesh.t.Helper()
 	ws, _, err := mesh.dial("db.example.com", mesh.port, cookie)
 	if err != nil {
 		mesh.t.Fatal(err)
 	}
+
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		mesh.t.Fatal(err)
@@ -128,6 +132,7 @@ func (mesh tcpMesh) connect(cookie *http.Cookie) (*net.TCPConn, <-chan error) {
 	if err != nil {
 		mesh.t.Fatal(err)
 	}
+
 	ended := make(chan error, 1)
 	go func() {
 		t := tunnel.Tunnel{WebSocket: ws, Conn: c.(*net.TCPConn)}
@@ -137,10 +142,11 @@ func (mesh tcpMesh) connect(cookie *http.Cookie) (*net.TCPConn, <-chan error) {
 	return user.(*net.TCPConn), ended
 }
 
-func TestATCPApplicationGetsAllAndAnswersAfterwards(t *testing.T) {
+func TestTunnelSupportsHalfClose(t *testing.T) {
 	t.Parallel()
 	mesh := newTCPMesh(t)
 	user, ended := mesh.connect(mesh.ana())
+
 	question := strings.Repeat("all of it ", 100_000)
 	if _, err := io.WriteString(user, question); err != nil {
 		t.Fatal(err)
@@ -148,26 +154,31 @@ func TestATCPApplicationGetsAllAndAnswersAfterwards(t *testing.T) {
 	if err := user.CloseWrite(); err != nil {
 		t.Fatal(err)
 	}
+
 	answer, err := io.ReadAll(user)
 	if want := "hello " + question; string(answer) != want || err != nil {
-		t.Errorf("%d bytes, want %d: %v", len(answer), len(want), err)
+		t.Errorf("response has %d bytes, want the %d bytes of the greeting and the echo (read error: %v)",
+			len(answer), len(want), err)
 	}
+
 	user.Close()
 	if err := <-ended; err != nil {
-		t.Errorf("the tunnel ended with %v", err)
+		t.Errorf("the tunnel ended with %v, want no error", err)
 	}
-	d := mesh.kind("decision", 1)[0]
+
+	d := mesh.awaitRecords("decision", 1)[0]
 	if d.Method != "CONNECT" || d.Host != "db.example.com:"+mesh.port || d.Path != "" || d.Destination != "tcp://127.0.0.1:"+mesh.port ||
 		d.Actor.Email != "ana@example.com" || d.Decision != "allow" {
-		t.Errorf("decision %+v", d)
+		t.Errorf("decision record = %+v, want an allowed CONNECT by ana to db.example.com with the TCP upstream", d)
 	}
-	o := mesh.kind("outcome", 1)[0]
+	o := mesh.awaitRecords("outcome", 1)[0]
 	if o.BytesIn != int64(len(question)) || o.BytesOut != int64(len(answer)) || o.DurationMS <= 0 || o.Reason != "" {
-		t.Errorf("outcome %+v", o)
+		t.Errorf("outcome record = %+v, want %d bytes in, %d bytes out, a duration and no reason",
+			o, len(question), len(answer))
 	}
 }
 
-func TestAConnectionEndsWithItsPermission(t *testing.T) {
+func TestTunnelClosesWhenAccessIsLost(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		end    func(mesh tcpMesh, sid string)
@@ -195,29 +206,32 @@ func TestAConnectionEndsWithItsPermission(t *testing.T) {
 			if _, err := io.ReadFull(user, hello); err != nil {
 				t.Fatal(err)
 			}
+
 			tc.end(mesh, sid)
 			var closed websocket.CloseError
 			if err := <-ended; !errors.As(err, &closed) || closed.Reason != tc.reason {
-				t.Errorf("ended with %v, want reason %s", err, tc.reason)
+				t.Errorf("the tunnel ended with %v, want the close reason %s", err, tc.reason)
 			}
 			if rest, err := io.ReadAll(user); err == nil {
-				t.Errorf("the user's program reads a regular end after %q", rest)
+				t.Errorf("the client read %q and a clean EOF, want a read error", rest)
 			}
-			if o := mesh.kind("outcome", 1)[0]; o.Reason == "" || o.BytesOut != int64(len(hello)) {
-				t.Errorf("outcome %+v", o)
+
+			if o := mesh.awaitRecords("outcome", 1)[0]; o.Reason == "" || o.BytesOut != int64(len(hello)) {
+				t.Errorf("outcome record = %+v, want a reason and %d bytes out", o, len(hello))
 			}
-			mesh.eventually("nothing is open", func() bool { s := mesh.live.Stats(nil); return s.Streams+s.Requests == 0 })
+			mesh.eventually("no stream or request is open", func() bool { s := mesh.live.Stats(nil); return s.Streams+s.Requests == 0 })
 		})
 	}
 }
 
-func TestAnApplicationBreaksAConnection(t *testing.T) {
+func TestUpstreamResetPropagatesThroughTunnel(t *testing.T) {
 	t.Parallel()
 	mesh := newTCPMeshOf(t, options{}, func(c net.Conn) {
 		_, _ = io.WriteString(c, "half of")
 		_, _ = c.Read(make([]byte, 1))
-		_ = c.(*net.TCPConn).SetLinger(0) // it is reset
+		_ = c.(*net.TCPConn).SetLinger(0) // closing now sends a TCP reset
 	})
+
 	user, ended := mesh.connect(mesh.ana())
 	if _, err := io.ReadFull(user, make([]byte, 7)); err != nil {
 		t.Fatal(err)
@@ -225,19 +239,21 @@ func TestAnApplicationBreaksAConnection(t *testing.T) {
 	if _, err := user.Write([]byte("x")); err != nil {
 		t.Fatal(err)
 	}
+
 	if rest, err := io.ReadAll(user); err == nil {
-		t.Errorf("the user's program reads a regular end after %q", rest)
+		t.Errorf("the client read %q and a clean EOF, want a read error", rest)
 	}
 	var closed websocket.CloseError
 	if err := <-ended; !errors.As(err, &closed) || closed.Reason != tunnel.Broken {
-		t.Errorf("ended with %v, want reason %s", err, tunnel.Broken)
+		t.Errorf("the tunnel ended with %v, want the close reason %s", err, tunnel.Broken)
 	}
-	if o := mesh.kind("outcome", 1)[0]; !strings.Contains(o.Reason, "the application broke the connection") {
-		t.Errorf("outcome %+v", o)
+
+	if o := mesh.awaitRecords("outcome", 1)[0]; !strings.Contains(o.Reason, "the application broke the connection") {
+		t.Errorf("outcome record = %+v, want the reason \"the application broke the connection\"", o)
 	}
 }
 
-func TestWhoCannotConnectIsToldWhy(t *testing.T) {
+func TestRefusedTunnelReportsStatusAndCode(t *testing.T) {
 	t.Parallel()
 	mesh := newTCPMesh(t)
 	staff, _ := mesh.signInAs("okta/staff")
@@ -266,19 +282,20 @@ func TestWhoCannotConnectIsToldWhy(t *testing.T) {
 			if tc.host == "" {
 				tc.host = "db.example.com"
 			}
+
 			ws, res, err := mesh.dial(tc.host, tc.port, tc.cookie, tc.headers...)
 			if err == nil {
 				ws.CloseNow()
-				t.Fatal("connected")
+				t.Fatal("the tunnel was opened, want it refused")
 			}
 			if res == nil || res.StatusCode != tc.status || res.Header.Get("X-Iapmesh-Response") != tc.code {
-				t.Errorf("%v %+v, want %d %s", err, res, tc.status, tc.code)
+				t.Errorf("dial: error %v, response %+v; want status %d with the code %s", err, res, tc.status, tc.code)
 			}
 		})
 	}
 }
 
-func TestAProgramConnectsWithAToken(t *testing.T) {
+func TestTunnelAcceptsBearerToken(t *testing.T) {
 	t.Parallel()
 	mesh := newTCPMesh(t)
 	ws, _, err := mesh.dial("billing.example.com", mesh.port, nil, "Authorization", "Bearer "+mesh.ana().Value)
@@ -286,28 +303,31 @@ func TestAProgramConnectsWithAToken(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer ws.CloseNow()
+
 	ctx, cancel := context.WithTimeout(t.Context(), patience)
 	defer cancel()
 	if _, message, err := ws.Read(ctx); string(message) != "hello " {
-		t.Errorf("%q, %v", message, err)
+		t.Errorf("first message = %q, error %v; want \"hello \"", message, err)
 	}
 }
 
-func TestAHostMayHaveAWebsiteBesideTCP(t *testing.T) {
+func TestHostCanServeHTTPAndTCPRoutes(t *testing.T) {
 	t.Parallel()
 	mesh := newTCPMesh(t)
 	if res := mesh.get("billing.example.com", "/", mesh.ana()); res.StatusCode != http.StatusOK {
-		t.Errorf("the website answers %d %s", res.StatusCode, res.body)
+		t.Errorf("HTTP route: status %d (body %s), want 200", res.StatusCode, res.body)
 	}
+
 	r := mesh.request(http.MethodGet, "db.example.com", "/", nil)
 	r.Header.Set("Accept", browser)
 	if res := mesh.do(r); res.code() != "tcp_only" ||
 		!strings.Contains(res.body, "iapmesh connect HOST:PORT") || strings.Contains(res.body, mesh.port) {
-		t.Errorf("a browser gets %d %s", res.StatusCode, res.body)
+		t.Errorf("browser on a TCP-only host: status %d, body %s; want tcp_only with the connect command and without the real port",
+			res.StatusCode, res.body)
 	}
 }
 
-// BenchmarkTunnel measures one connection over TLS. The CPU time contains both ends and the application.
+// BenchmarkTunnel measures one tunnel over TLS. The CPU time includes both ends and the application.
 func BenchmarkTunnel(b *testing.B) {
 	block := make([]byte, 1<<20)
 	mesh := newTCPMeshOf(b, options{http2: true}, func(c net.Conn) {
@@ -321,6 +341,7 @@ func BenchmarkTunnel(b *testing.B) {
 		}
 	})
 	sink := newTCPMeshOf(b, options{http2: true}, func(c net.Conn) { _, _ = io.Copy(io.Discard, c) })
+
 	measure := func(name string, mesh tcpMesh, pass func(*net.TCPConn) error) {
 		b.Run(name, func(b *testing.B) {
 			user, _ := mesh.connect(mesh.ana())
@@ -328,16 +349,18 @@ func BenchmarkTunnel(b *testing.B) {
 			if _, err := user.Write(block[:1]); err != nil {
 				b.Fatal(err)
 			}
+
 			b.SetBytes(int64(len(block)))
-			before := cpu(b)
+			before := cpuTime(b)
 			for b.Loop() {
 				if err := pass(user); err != nil {
 					b.Fatal(err)
 				}
 			}
-			b.ReportMetric(float64((cpu(b)-before).Microseconds())/float64(b.N), "cpu-µs/MiB")
+			b.ReportMetric(float64((cpuTime(b)-before).Microseconds())/float64(b.N), "cpu-µs/MiB")
 		})
 	}
+
 	into := make([]byte, len(block))
 	measure("download", mesh, func(user *net.TCPConn) error { _, err := io.ReadFull(user, into); return err })
 	measure("upload", sink, func(user *net.TCPConn) error { _, err := user.Write(block); return err })

@@ -24,8 +24,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/proxy"
 )
 
-// uploadMesh has a proxy with the real listener and a small budget. The routes "near" and "far" lead to the
-// same application through one proxy and two.
+// uploadMesh is a mesh whose front proxy has a real listener and a small memory budget. The routes "near"
+// and "far" reach the same application, through one and two proxies respectively.
 type uploadMesh struct {
 	*farMesh
 	front   *proxy.Proxy
@@ -34,7 +34,8 @@ type uploadMesh struct {
 }
 
 func newUploadMesh(t *testing.T, memory int64, frameSize int, handler http.HandlerFunc) *uploadMesh {
-	// With HTTP/2, the application's window bounds what it takes. Otherwise the kernel's buffers would.
+	// With HTTP/2, the application's flow-control window limits how much data it accepts. With HTTP/1.1, the
+	// kernel's buffers would set that limit.
 	app := httptest.NewUnstartedServer(handler)
 	app.Config.Protocols = new(http.Protocols)
 	app.Config.Protocols.SetUnencryptedHTTP2(true)
@@ -79,7 +80,8 @@ type uploadKind struct {
 	contentType string
 }
 
-// post returns the proxy's refusal, the gRPC message or the error. A success is empty.
+// post sends an upload. It returns the proxy's refusal code, the gRPC message or the error text, and "" on
+// success.
 func (mesh *uploadMesh) post(ctx context.Context, kind uploadKind, body io.Reader) string {
 	r, _ := http.NewRequestWithContext(ctx, http.MethodPost, "https://"+mesh.address+"/upload", body)
 	r.Host, r.ContentLength = kind.route+".example.com", kind.length
@@ -97,7 +99,7 @@ func (mesh *uploadMesh) post(ctx context.Context, kind uploadKind, body io.Reade
 	return res.Header.Get("X-Iapmesh-Response") + res.Trailer.Get("Grpc-Message")
 }
 
-// pause is an empty reader that waits for its context.
+// pause is an empty reader that blocks until its context is done.
 type pause struct{ context.Context }
 
 func (p pause) Read([]byte) (int, error) {
@@ -114,13 +116,14 @@ func (mesh *uploadMesh) startPaused(ctx context.Context, kind uploadKind, size i
 	select {
 	case <-began:
 	case result := <-results:
-		mesh.t.Fatalf("an upload that holds one byte ended with %q", result)
+		mesh.t.Fatalf("the paused upload ended with %q before the application read its first byte", result)
 	}
 	return resume
 }
 
-// releasesAll ignores optional memory, which idle connections to another proxy may still hold.
-func (mesh *uploadMesh) releasesAll(p *proxy.Proxy, memory int64) {
+// waitForFreeMemory waits until the proxy's whole memory budget is available again. It ignores optional
+// memory, which idle connections to another proxy may still hold.
+func (mesh *uploadMesh) waitForFreeMemory(p *proxy.Proxy, memory int64) {
 	mesh.eventually("all memory is free", func() bool {
 		slot, ok := p.Limiter().Acquire(new(shed.Route), memory, 0)
 		slot.Release()
@@ -153,10 +156,10 @@ func TestSlowUploadsAreNotShed(t *testing.T) {
 			for _, resume := range uploads {
 				resume()
 				if result := <-results; result != "" {
-					t.Error(result)
+					t.Errorf("the upload failed with %q, want success", result)
 				}
 			}
-			mesh.releasesAll(mesh.front, memory)
+			mesh.waitForFreeMemory(mesh.front, memory)
 		})
 	}
 }
@@ -204,31 +207,31 @@ func TestUploadsAreShedWhenTheApplicationStopsReading(t *testing.T) {
 			// On a busy machine, an open stream can be reset before its trailer is written.
 			result := <-results
 			if reset := c.responds && strings.Contains(result, "stream error"); result != "overloaded" && !reset {
-				t.Errorf("the first upload ended with %q", result)
+				t.Errorf("the first upload ended with %q, want \"overloaded\"", result)
 			}
 			if got := warningTexts(limited); !strings.Contains(got, c.route+" is overloaded") {
-				t.Errorf("warnings: %q", got)
+				t.Errorf("warnings = %q, want one that route %s is overloaded", got, c.route)
 			}
 			if result := mesh.post(ctx, uploadKind{route: "other"}, nil); result != "" {
-				t.Errorf("another route: %s", result)
+				t.Errorf("a request to another route failed with %q, want success", result)
 			}
 
-			mesh.eventually("the reason in the audit log", func() bool {
-				return slices.ContainsFunc(mesh.kind(audit.KindOutcome, 0), func(r audit.Record) bool {
+			mesh.eventually("the audit log has the reason for shedding the upload", func() bool {
+				return slices.ContainsFunc(mesh.awaitRecords(audit.KindOutcome, 0), func(r audit.Record) bool {
 					return strings.Contains(r.Reason, "no room for more request data")
 				})
 			})
 
 			leave()
-			mesh.releasesAll(limited, memory)
+			mesh.waitForFreeMemory(limited, memory)
 			if len(began) > 0 {
-				t.Error("an upload was sent twice")
+				t.Error("the application received an upload twice, want no retry")
 			}
 		})
 	}
 }
 
-func TestFrameBufferForTheUpstreamIsCharged(t *testing.T) {
+func TestUpstreamFrameBufferCountsAgainstMemoryBudget(t *testing.T) {
 	t.Parallel()
 	mesh := newUploadMesh(t, 512<<10, 1<<20, func(_ http.ResponseWriter, r *http.Request) { io.Copy(io.Discard, r.Body) })
 	mesh.client.ForceAttemptHTTP2 = false
@@ -236,7 +239,7 @@ func TestFrameBufferForTheUpstreamIsCharged(t *testing.T) {
 	mesh.post(t.Context(), uploadKind{route: "near"}, nil) // the proxy learns the frame size
 	mesh.post(t.Context(), uploadKind{"near", -1, ""}, strings.NewReader("x"))
 	if got := warningTexts(mesh.front); !strings.Contains(got, "near is overloaded") {
-		t.Errorf("warnings: %q", got)
+		t.Errorf("warnings = %q, want one that route near is overloaded", got)
 	}
 }
 
@@ -268,14 +271,14 @@ func TestWaitingRequestsAreNotChargedForTheFrameBuffer(t *testing.T) {
 				select {
 				case <-arrived:
 				case result := <-results:
-					t.Fatalf("request %d ended with %q", i, result)
+					t.Fatalf("request %d ended with %q before it reached the application", i, result)
 				}
 			}
 
 			respond()
 			for range count {
 				if result := <-results; result != "" {
-					t.Error(result)
+					t.Errorf("the request failed with %q, want success", result)
 				}
 			}
 		})
@@ -300,17 +303,17 @@ func TestQuietGRPCStreamsAreNotChargedForTheFrameBuffer(t *testing.T) {
 	for _, finish := range streams {
 		finish()
 		if result := <-results; result != "" {
-			t.Error(result)
+			t.Errorf("the stream failed with %q, want success", result)
 		}
 	}
 }
 
-// rawClient sends uploads frame by frame on one connection.
+// rawClient sends uploads frame by frame on one HTTP/2 connection.
 type rawClient struct {
 	*http2.Framer
 	t         *testing.T
 	initial   int
-	credit    map[uint32]int // granted minus sent, without the initial window of a stream
+	credit    map[uint32]int // flow-control bytes granted minus bytes sent, by stream ID, excluding a stream's initial window
 	responded bool
 	pinged    bool
 }
@@ -349,7 +352,7 @@ func (c *rawClient) readFrame() {
 	}
 }
 
-// upload opens a stream, and sends so many bytes as flow control permits.
+// upload opens a stream and sends size bytes as flow control permits. It stops early if the proxy responds.
 func (c *rawClient) upload(id uint32, size int) {
 	var block bytes.Buffer
 	encoder := hpack.NewEncoder(&block)
@@ -375,7 +378,7 @@ func readsOneWindow(_ http.ResponseWriter, r *http.Request) {
 	<-r.Context().Done()
 }
 
-func TestStalledUploadsLeaveRoomOnTheirConnection(t *testing.T) {
+func TestStalledUploadsDoNotExhaustConnectionWindow(t *testing.T) {
 	t.Parallel()
 	const memory = 16 * inflow.Window
 	mesh := newUploadMesh(t, memory, 16<<10, readsOneWindow)
@@ -387,11 +390,11 @@ func TestStalledUploadsLeaveRoomOnTheirConnection(t *testing.T) {
 	c.upload(5, 2*inflow.Window)
 	c.upload(7, inflow.Window)
 	if c.responded {
-		t.Error("an upload was refused")
+		t.Error("the proxy refused an upload, want all four accepted")
 	}
 
 	conn.Close()
-	mesh.releasesAll(mesh.front, memory)
+	mesh.waitForFreeMemory(mesh.front, memory)
 }
 
 func TestStalledUploadsWithinTheRoutesShareAreNotInterrupted(t *testing.T) {
@@ -409,11 +412,11 @@ func TestStalledUploadsWithinTheRoutesShareAreNotInterrupted(t *testing.T) {
 	}
 
 	if got := warningTexts(mesh.front); strings.Contains(got, "overloaded") {
-		t.Errorf("warnings: %q", got)
+		t.Errorf("warnings = %q, want none about overload", got)
 	}
 }
 
-func TestUploadIsHeldToItsWindow(t *testing.T) {
+func TestUploadCannotExceedFlowControlWindow(t *testing.T) {
 	t.Parallel()
 	mesh := newUploadMesh(t, 16*inflow.Window, 16<<10, readsOneWindow)
 	c, conn := mesh.rawClient(t)
@@ -421,7 +424,8 @@ func TestUploadIsHeldToItsWindow(t *testing.T) {
 
 	c.upload(1, 2*inflow.Window)
 	if c.initial != inflow.Window || c.credit[1] > 0 || c.responded {
-		t.Fatalf("initial window %d, further credit %d, refused: %t", c.initial, c.credit[1], c.responded)
+		t.Fatalf("initial window %d, further credit %d, refused: %t; want inflow.Window, no further credit and no refusal",
+			c.initial, c.credit[1], c.responded)
 	}
 
 	c.initial += 2 * inflow.Window // a client that ignores its window is refused
@@ -442,7 +446,7 @@ func TestRefusedUploadIsDiscarded(t *testing.T) {
 	mesh.front.ServeHTTP(httptest.NewRecorder(), r)
 
 	if _, err := body.Read(nil); !errors.Is(err, io.ErrClosedPipe) {
-		t.Errorf("reading the body returns %v, want a closed body", err)
+		t.Errorf("reading the body of a refused upload: got error %v, want io.ErrClosedPipe", err)
 	}
 }
 
@@ -465,7 +469,7 @@ func TestHeadersAreLimitedOnlyBySize(t *testing.T) {
 		res.Body.Close()
 
 		if res.StatusCode != http.StatusOK {
-			t.Errorf("%s: got %s", res.Proto, res.Status)
+			t.Errorf("%s request with 600 header lines: status %s, want 200", res.Proto, res.Status)
 		}
 	}
 }

@@ -15,7 +15,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
-// warningsLater returns a function that has a minute pass twice, and returns the warnings of a new proxy.
+// warningsLater creates a new proxy. The returned function advances the proxy's clock by a minute twice,
+// and returns its warnings, one per line.
 func (mesh *testMesh) warningsLater() func() string {
 	cfg := mesh.cfg
 	var passed atomic.Int64
@@ -24,6 +25,7 @@ func (mesh *testMesh) warningsLater() func() string {
 	if err != nil {
 		mesh.t.Fatal(err)
 	}
+
 	return func() (texts string) {
 		passed.Add(int64(time.Minute))
 		p.Warnings()
@@ -32,14 +34,14 @@ func (mesh *testMesh) warningsLater() func() string {
 			texts += w.Text + "\n"
 			hasSecret := len(diag.Secret.Names(w.Objects)) > 0
 			if w.Code == "" || hasSecret != (w.Code == diag.WarnRouteSecret) {
-				mesh.t.Errorf("wrong code or objects: %v", w)
+				mesh.t.Errorf("warning = %v, want a code, and a secret among the objects only for WarnRouteSecret", w)
 			}
 		}
 		return texts
 	}
 }
 
-func TestASecretThatCannotBeUsedIsAWarningWithoutRequests(t *testing.T) {
+func TestUnusableSecretCausesWarningWithoutTraffic(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct{ fields, stored, want string }{
 		"a header":     {"upstreams: [{url: 'http://APP'}], secret_headers: {X-Token: s}", "", "there is no secret"},
@@ -59,30 +61,33 @@ func TestASecretThatCannotBeUsedIsAWarningWithoutRequests(t *testing.T) {
 			if tc.stored != "" {
 				mesh.storeSecret("s", tc.stored)
 			}
+
 			warnings := mesh.warningsLater()
 			if got := warnings(); !strings.HasPrefix(got, "routes a, b cannot be served: ") ||
 				!strings.Contains(got, tc.want) || strings.Count(got, "\n") != 1 {
-				t.Errorf("%q, want %q", got, tc.want)
+				t.Errorf("warnings = %q, want one line for routes a and b with %q", got, tc.want)
 			}
+
 			mesh.storeSecrets("s", map[string]string{"assert/eu-west/_": "one line"})
 			if got := warnings(); (got != "") != (name == "a certificate") {
-				t.Errorf("with one line for its region: %q", got)
+				t.Errorf("warnings after storing a one-line secret for the region = %q, want one only if a certificate is required",
+					got)
 			}
 		})
 	}
 }
 
-func TestANodeThatPassesRequestsOnNeedsNoSecret(t *testing.T) {
+func TestRelayingProxyDoesNotWarnAboutMissingSecret(t *testing.T) {
 	t.Parallel()
 	mesh := newFarMesh(t, options{routes: farRoutesYAML + "secret_headers: {X-Token: s}\n"}, "us")
 	mesh.near.Warnings()
 	mesh.passed.Store(int64(time.Minute))
 	if got := mesh.near.Warnings(); len(got) > 0 {
-		t.Error(got)
+		t.Errorf("warnings of the relaying proxy = %v, want none", got)
 	}
 }
 
-// fullSpool has no room while full is set.
+// fullSpool is an audit spool that reports an error while full is set.
 type fullSpool struct {
 	proxy.Spool
 	full atomic.Bool
@@ -95,7 +100,7 @@ func (s *fullSpool) Healthy() error {
 	return nil
 }
 
-func TestASpoolWithoutRoomIsAWarningOfTheRoutesThatNeedIt(t *testing.T) {
+func TestFullSpoolWarnsAboutRoutesThatRequireAudit(t *testing.T) {
 	t.Parallel()
 	s := &fullSpool{}
 	mesh := newTestMesh(t, options{spool: s, routes: farRoutesYAML + "audit: {on_failure: serve}\n"})
@@ -103,29 +108,31 @@ func TestASpoolWithoutRoomIsAWarningOfTheRoutesThatNeedIt(t *testing.T) {
 	for _, want := range []string{"route billing cannot be served: short write\n", ""} {
 		s.full.Store(want != "")
 		if got := warnings(); got != want {
-			t.Errorf("%q, want %q", got, want)
+			t.Errorf("warnings = %q, want %q", got, want)
 		}
 	}
 }
 
-func TestThePageOfAnOfflineSiteDoesNotBlameTheApplication(t *testing.T) {
+func TestErrorPageDistinguishesOfflineSiteFromApplicationFailure(t *testing.T) {
 	t.Parallel()
 	const offline, itself = "no connection to the network where the application runs", "the application itself has a problem"
 	mesh := newFarMesh(t, options{routes: strings.ReplaceAll(farRoutesYAML, "http://APP", "unix:/nonexistent")}, "us")
-	says := func(want string) {
+	wantErrorPage := func(want string) {
 		t.Helper()
 		r := mesh.request(http.MethodGet, "billing.example.com", "/", mesh.ana())
 		r.Header.Set("Accept", "text/html")
 		if res := mesh.do(r); res.StatusCode != http.StatusBadGateway || !strings.Contains(res.body, want) {
-			t.Errorf("%s without %q: %s", res.Status, want, res.body)
+			t.Errorf("status %s, want 502 with the text %q; body: %s", res.Status, want, res.body)
 		}
 	}
-	mesh.down.Store(new("us"))
-	says(offline)
-	mesh.down.Store(nil)
-	says(itself)
 
-	var vanishing atomic.Pointer[farMesh] // while the request is on its way
+	mesh.down.Store(new("us"))
+	wantErrorPage(offline)
+
+	mesh.down.Store(nil)
+	wantErrorPage(itself)
+
+	var vanishing atomic.Pointer[farMesh] // the mesh whose links are cut while the request is in flight
 	cut := func(http.ResponseWriter, *http.Request) {
 		for c := range vanishing.Load().links.Range {
 			c.(io.Closer).Close()
@@ -133,19 +140,20 @@ func TestThePageOfAnOfflineSiteDoesNotBlameTheApplication(t *testing.T) {
 	}
 	mesh = newFarMesh(t, options{routes: farRoutesYAML, app: http.HandlerFunc(cut)}, "us")
 	vanishing.Store(mesh)
-	says("no response from the network where the application runs")
+	wantErrorPage("no response from the network where the application runs")
 }
 
-func TestAReportCountsTheCausesThatItLeavesOut(t *testing.T) {
+func TestWarningsSummarizeRoutesBeyondLimit(t *testing.T) {
 	t.Parallel()
 	var routes string
 	for i := range 20 {
 		routes += fmt.Sprintf("---\n{kind: Route, name: r%02d, hosts: [r%[1]d.example.com], "+
 			"upstreams: [{url: 'http://APP'}], secret_headers: {X-Token: s%02[1]d}}\n", i)
 	}
+
 	got := newTestMesh(t, options{routes: routes}).warningsLater()()
 	if strings.Count(got, "\n") != 16 || !strings.Contains(got, "routes r15, r16, r17 and 2 more cannot") {
-		t.Error(got)
+		t.Errorf("warnings = %s, want 16 lines with a summary of the remaining routes", got)
 	}
 }
 
@@ -155,14 +163,16 @@ func TestRoutesAreProbedUnlessTheyArePassive(t *testing.T) {
 		"upstreams: [{url: 'unix:/nonexistent'}], health: %q}\n"
 	mesh := newFarMesh(t, options{routes: fmt.Sprintf(route, "a", "passive") + fmt.Sprintf(route, "b", "")})
 	mesh.passed.Store(int64(time.Minute))
+
 	mesh.run(func(ctx context.Context) error {
 		mesh.near.Probe(ctx, upstream.Prober{Every: time.Millisecond})
 		return nil
 	})
-	mesh.eventually("only b fails", func() bool {
+
+	mesh.eventually("route b is the only failing route", func() bool {
 		got := mesh.near.FailingUpstreams()
 		if len(got) > 0 && got[0].Route != "b" {
-			t.Fatalf("%v", got)
+			t.Fatalf("FailingUpstreams = %v, want only route b", got)
 		}
 		return len(got) == 1
 	})

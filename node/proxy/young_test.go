@@ -8,8 +8,9 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 )
 
-// The gate does not watch a request in its first milliseconds. A revocation in that time must count, too.
-func TestARevocationEndsAYoungRequest(t *testing.T) {
+// The gate does not watch a request during its first milliseconds. A revocation in that time must still
+// take effect.
+func TestRevocationAbortsRequestThatJustStarted(t *testing.T) {
 	t.Parallel()
 	var mesh *testMesh
 	mesh = newTestMesh(t, options{app: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -20,32 +21,37 @@ func TestARevocationEndsAYoungRequest(t *testing.T) {
 		w.Header().Set("Set-Cookie", "secret=1")
 		fmt.Fprint(w, "secret")
 	})})
+
 	for _, path := range []string{"/answers-at-once", "/never-answers"} {
-		for range 3 { // the first one also connects
+		for range 3 { // only the first request has to dial the upstream
 			cookie, sid := mesh.signInAs("okta/finance")
 			res := mesh.get("billing.example.com", path+"?session="+sid, cookie)
 			if res.code() != "session_ended" || res.Header.Get("Set-Cookie") != "" {
-				t.Errorf("%s: %d %v %s", path, res.StatusCode, res.Header, res.body)
+				t.Errorf("%s: status %d, headers %v, body %s; want session_ended without the application's cookie",
+					path, res.StatusCode, res.Header, res.body)
 			}
 		}
 	}
 }
 
-func TestARevocationWhileTheRecordIsWrittenKeepsTheRequestFromTheApplication(t *testing.T) {
+func TestRevocationDuringAuditWriteStopsForwarding(t *testing.T) {
 	t.Parallel()
 	d, called := &disk{}, make(chan struct{}, 1)
-	mesh := newTestMesh(t, options{routes: durableRoutes("before_forward", "refuse"), app: saying(called), files: d.open})
-	mesh.get("billing.example.com", "/", mesh.ana()) // so that there is a connection
+	mesh := newTestMesh(t, options{routes: durableRoutes("before_forward", "refuse"), app: secretApp(called), files: d.open})
+	mesh.get("billing.example.com", "/", mesh.ana()) // open the upstream connection in advance
 	<-called
+
 	cookie, sid := mesh.signInAs("okta/finance")
 	release := d.stall()
 	defer release()
 	answered := make(chan response, 1)
 	go func() { answered <- mesh.get("billing.example.com", "/", cookie) }()
-	mesh.kind(audit.KindDecision, 2)
+	mesh.awaitRecords(audit.KindDecision, 2)
+
 	mesh.revoke(sid)
 	release()
 	if res := <-answered; res.code() != "session_ended" || len(called) > 0 {
-		t.Errorf("%d %s; the application was called %d times", res.StatusCode, res.body, len(called))
+		t.Errorf("status %d, body %s, %d calls of the application; want session_ended and no call",
+			res.StatusCode, res.body, len(called))
 	}
 }

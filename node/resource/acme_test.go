@@ -8,7 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-func TestCertificatesAreObtainedForAllHosts(t *testing.T) {
+func TestACMEHostsCoversAllConfiguredHosts(t *testing.T) {
 	t.Parallel()
 	docs, err := resource.Parse("mesh.yaml", []byte(`
 kind: Settings
@@ -30,9 +30,11 @@ redirect: https://new.example.com/
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if c.Settings.ACME == nil || !strings.Contains(c.Settings.ACME.Directory(), "letsencrypt.org") {
-		t.Errorf("acme: {} means %+v, want Let's Encrypt", c.Settings.ACME)
+		t.Errorf("the empty acme setting compiled to %+v, want the Let's Encrypt directory", c.Settings.ACME)
 	}
+
 	for name, tc := range map[string]struct {
 		wildcards bool
 		want      []string
@@ -41,18 +43,20 @@ redirect: https://new.example.com/
 		"with wildcards": {true, []string{"*.apps.example.com", "login.example.com", "login.example.org", "old.example.com"}},
 	} {
 		if got := c.ACMEHosts(tc.wildcards); !slices.Equal(got, tc.want) {
-			t.Errorf("%s: %q, want %q", name, got, tc.want)
+			t.Errorf("%s: ACMEHosts = %q, want %q", name, got, tc.want)
 		}
 	}
+
 	c.Settings.ACME.Hosts = []string{"old.example.com", "*.apps.example.com"}
 	if got, want := c.ACMEHosts(false), []string{"*.apps.example.com", "old.example.com"}; !slices.Equal(got, want) {
-		t.Errorf("hosts that are named: %q, want %q", got, want)
+		t.Errorf("ACMEHosts with an explicit host list = %q, want %q", got, want)
 	}
 }
 
-func TestAnExternalAccountIsComplete(t *testing.T) {
+func TestIncompleteACMEExternalAccountIsRejected(t *testing.T) {
 	t.Parallel()
 	const ca = "directory_url: https://ca.example.com/dir, "
+
 	for acme, want := range map[string]string{
 		ca + "external_account: {key_id: k}":                   "set both",
 		ca + "external_account: {hmac_key: {secret: eab}}":     "set both",
@@ -64,7 +68,7 @@ func TestAnExternalAccountIsComplete(t *testing.T) {
 			_, err = resource.Compile(docs, nil)
 		}
 		if err == nil || !strings.Contains(err.Error(), want) {
-			t.Errorf("%s: %v, want %q", acme, err, want)
+			t.Errorf("acme {%s}: got error %v, want one that contains %q", acme, err, want)
 		}
 	}
 }

@@ -41,9 +41,10 @@ func TestMatch(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for at, want := range map[string]string{
 		"a.example.com/":            "root",
-		"a.example.com/apis":        "root", // segments, not characters
+		"a.example.com/apis":        "root", // paths match by whole segments
 		"a.example.com/api":         "api",
 		"a.example.com/api/":        "api",
 		"a.example.com/api/v2":      "v2",
@@ -58,13 +59,13 @@ func TestMatch(t *testing.T) {
 		"example.com/":              "",
 		".example.com/":             "",
 		"localhost/x":               "bare",
-		"A.EXAMPLE.COM/":            "", // folding is the caller's
+		"A.EXAMPLE.COM/":            "", // the caller must convert the host to lower case
 		"a.example.com.evil.com/":   "",
 		"evil-a.example.com.x/":     "",
 		"xexample.com/":             "",
 		"a.example.com:443/":        "",
 		"a.example.com./":           "",
-		"*.example.com/":            "wild", // a literal star is a label like another, and names no other route
+		"*.example.com/":            "wild", // a literal star is an ordinary label, and selects no other route
 		"nothing.example.org/hello": "",
 	} {
 		host, path, _ := strings.Cut(at, "/")
@@ -73,12 +74,12 @@ func TestMatch(t *testing.T) {
 			got = r.Name
 		}
 		if got != want {
-			t.Errorf("%s: route %q, want %q", at, got, want)
+			t.Errorf("Match(%s) = route %q, want %q", at, got, want)
 		}
 	}
 }
 
-func TestAnotherSpellingLeadsElsewhere(t *testing.T) {
+func TestLeadsElsewhereDetectsAlternativePathSpellings(t *testing.T) {
 	t.Parallel()
 	c, err := compile(t, routes("root=a.example.com/", "api=a.example.com/Api", "spec=a.example.com/api.yaml",
 		"wild=*.example.com/", "only=b.example.com/x")+
@@ -86,30 +87,32 @@ func TestAnotherSpellingLeadsElsewhere(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for at, want := range map[string]bool{
 		"a.example.com/": false, "a.example.com/Foo": false, "a.example.com/Api/x": false,
 		"a.example.com/Api": false, "a.example.com/apis": false,
 		"a.example.com/api": true, "a.example.com/API/x": true, "a.example.com/api./x": true,
 		"a.example.com/api.json": false,
-		"a.example.com/api.yaml": false, // a route of its own
-		"a.example.com/app.js":   false, // another application's
+		"a.example.com/api.yaml": false, // this path has its own route
+		"a.example.com/app.js":   false, // /app belongs to another application
 		"a.example.com/App":      true,
 		"b.example.com/X":        true, "b.example.com/x/．．/y": true, "b.example.com/y": false,
 		"c.example.com/X": false,
 	} {
 		host, path, _ := strings.Cut(at, "/")
 		if got := c.LeadsElsewhere(c.Match(host, "/"+path), host, "/"+path); got != want {
-			t.Errorf("%s: %t, want %t", at, got, want)
+			t.Errorf("LeadsElsewhere(%s) = %t, want %t", at, got, want)
 		}
+
 		page := c.PageOf(c.Match(host, "/"+path), host, "/"+path)
 		if got := page != nil && page.Name == "api"; got != strings.HasSuffix(at, "/api.json") || page != nil &&
 			!got {
-			t.Errorf("%s: may be a page of %v", at, page)
+			t.Errorf("PageOf(%s) = %v, want the route api for /api.json and nil otherwise", at, page)
 		}
 	}
 }
 
-func TestSelected(t *testing.T) {
+func TestRouteSelectorMatching(t *testing.T) {
 	t.Parallel()
 	r := &resource.Route{Name: "billing-eu", Tags: map[string]string{"team": "finance", "empty": ""}}
 	for selector, want := range map[string]bool{
@@ -120,7 +123,7 @@ func TestSelected(t *testing.T) {
 		"Billing-eu": false, "tag:billing-eu": false,
 	} {
 		if got := r.Selected(selector); got != want {
-			t.Errorf("%q: %v, want %v", selector, got, want)
+			t.Errorf("Selected(%q) = %v, want %v", selector, got, want)
 		}
 	}
 }
@@ -128,11 +131,12 @@ func TestSelected(t *testing.T) {
 const settings = "kind: Settings\nname: mesh\nissuer: https://auth.example.com\nsign_in_host: " +
 	"auth.example.com\n"
 
-func TestCompileChecksDocumentsTogether(t *testing.T) {
+func TestCompileRejectsInconsistentDocuments(t *testing.T) {
 	t.Parallel()
 	signsIn := "---\nkind: Route\nname: r\nhosts: [r.example.com]\nupstreams: [{url: " +
 		"'http://a:1'}]\nidentity_providers: [oktta]\n"
 	okta := "---\nkind: IdentityProvider\nname: okta\noidc: {issuer: 'https://o.example.com', client_id: c}\n"
+
 	for name, tc := range map[string]struct{ yaml, want string }{
 		"the same host and path": {routes("a=h.example.com/x", "b=h.example.com/x/"),
 			"h.example.com/x already belongs to Route/a"},
@@ -162,13 +166,13 @@ func TestCompileChecksDocumentsTogether(t *testing.T) {
 			t.Parallel()
 			if c, err := compile(t, tc.yaml); !fault.Is(err, fault.Invalid) ||
 				!strings.Contains(err.Error(), tc.want) {
-				t.Errorf("%+v, %v, want invalid, with %q", c, err, tc.want)
+				t.Errorf("Compile = %+v, error %v; want an Invalid error that contains %q", c, err, tc.want)
 			}
 		})
 	}
 }
 
-func TestDigestNamesContentAlone(t *testing.T) {
+func TestDigestIgnoresDocumentOrder(t *testing.T) {
 	t.Parallel()
 	one, two := routes("a=h.example.com/x"), routes("b=h.example.com/y")
 	ab, err := compile(t, one+two)
@@ -179,19 +183,22 @@ func TestDigestNamesContentAlone(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	other, err := compile(t, one)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if ab.Digest != ba.Digest || ab.Digest == other.Digest {
 		t.Errorf("digests %x, %x, %x: want the first two equal, the third not", ab.Digest, ba.Digest, other.Digest)
 	}
 }
 
-func TestEachFieldIsHeldToItsRule(t *testing.T) {
+func TestParseRejectsInvalidFieldValues(t *testing.T) {
 	t.Parallel()
 	route := "kind: Route\nname: r\nhosts: [r.example.com]\nupstreams: [{url: 'http://a:1'}]\n"
 	provider := "kind: IdentityProvider\nname: p\noidc: {issuer: 'https://o.example.com', client_id: c}\n"
+
 	for _, tc := range []struct{ base, from, to, want string }{
 		{route, "name: r", "name: R", "name"},
 		{route, "name: r", "name: -r", "name"},
@@ -309,19 +316,20 @@ func TestEachFieldIsHeldToItsRule(t *testing.T) {
 		t.Run(tc.to, func(t *testing.T) {
 			t.Parallel()
 			if _, err := resource.Parse("m.yaml", []byte(tc.base)); err != nil {
-				t.Fatalf("the base: %v", err)
+				t.Fatalf("Parse of the unmodified document: %v", err)
 			}
+
 			_, err := resource.Parse("m.yaml", []byte(strings.Replace(tc.base, tc.from, tc.to, 1)))
 			if !fault.Is(err, fault.Invalid) || !strings.Contains(err.Error(), tc.want) {
-				t.Errorf("%v, want invalid, with %q", err, tc.want)
+				t.Errorf("Parse: got error %v, want an Invalid error that contains %q", err, tc.want)
 			}
 		})
 	}
 }
 
-// A schedule that is not set is the default; one of zero is none. Both come back from canonical JSON as they
-// were.
-func TestSchedulesOfCustody(t *testing.T) {
+// An unset rotation period means the default, and zero disables the rotation. Both must survive a round
+// trip through canonical JSON.
+func TestSecretRotationPeriods(t *testing.T) {
 	t.Parallel()
 	type periods struct{ ca, group, gossip time.Duration }
 	for extra, want := range map[string]periods{
@@ -337,6 +345,7 @@ func TestSchedulesOfCustody(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		doc, err := resource.FromJSON(docs[0].Ref(), docs[0].JSON, "m.yaml")
 		if err != nil {
 			t.Fatal(err)
@@ -345,18 +354,20 @@ func TestSchedulesOfCustody(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		var got periods
 		if got.ca, got.group, got.gossip = c.Settings.SecretRotation(); got != want {
-			t.Errorf("%q: %v, want %v", extra, got, want)
+			t.Errorf("settings %q: SecretRotation = %v, want %v", extra, got, want)
 		}
 	}
+
 	var none *resource.Settings
 	if ca, group, gossip := none.SecretRotation(); ca == 0 || group == 0 || gossip == 0 {
-		t.Error("a mesh without Settings rotates nothing")
+		t.Error("SecretRotation without Settings returned a zero period, want the defaults")
 	}
 }
 
-func TestTCPRoutesOfAHost(t *testing.T) {
+func TestTCPRoutesMatchByHostAndPort(t *testing.T) {
 	t.Parallel()
 	website := routes("web=db.example.com/", "other=x.example.com/")
 	db, ssh := tcpRoute("tcp://a:5432", "tcp://b:5432"), strings.Replace(tcpRoute("tcp://a:22"), "name: r", "name: ssh", 1)
@@ -365,25 +376,28 @@ func TestTCPRoutesOfAHost(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for path, want := range map[string]string{resource.TunnelPrefix + "5432": "r", resource.TunnelPrefix + "22": "ssh",
 		resource.TunnelPrefix + "23": "wild", resource.TunnelPrefix + "2": "", "/": "web"} {
 		r := c.Match("db.example.com", path)
 		switch {
 		case r == nil && want == "":
 		case r == nil || r.Name != want:
-			t.Errorf("%s: %+v, want %s", path, r, want)
+			t.Errorf("Match(%s) = %+v, want route %q", path, r, want)
 		case c.LeadsElsewhere(r, "db.example.com", path):
-			t.Errorf("%s leads elsewhere", path)
+			t.Errorf("LeadsElsewhere(%s) = true, want false", path)
 		}
 	}
+
 	_, err = compile(t, db+"---\n"+strings.Replace(db, "name: r", "name: twice", 1))
 	if err == nil || !strings.Contains(err.Error(), "db.example.com:5432 already belongs to Route/r") {
-		t.Errorf("the same host and port twice: %v", err)
+		t.Errorf("Compile with the same host and port twice: got error %v, want a conflict with Route/r", err)
 	}
 }
 
-// Terraform sees one document at a time: what it refers to may come later, but its own mistakes do not pass.
-func TestADocumentIsCheckedAlone(t *testing.T) {
+// Terraform validates one document at a time. Check must accept references to documents that may come
+// later, but report the document's own mistakes.
+func TestCheckValidatesSingleDocument(t *testing.T) {
 	t.Parallel()
 	const route = "kind: Route\nname: r\nhosts: [a.test]\nidentity_providers: [okta]\nzone: internal\n"
 	for name, tc := range map[string]struct{ text, want string }{
@@ -408,7 +422,7 @@ func TestADocumentIsCheckedAlone(t *testing.T) {
 			}
 			err = docs[0].Check()
 			if (err == nil) != (tc.want == "") || err != nil && !strings.Contains(err.Error(), tc.want) {
-				t.Errorf("got %v, want %q", err, tc.want)
+				t.Errorf("Check: got error %v, want %q (empty means no error)", err, tc.want)
 			}
 		})
 	}

@@ -10,13 +10,14 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-func TestTheConsoleHasAHostThatNoProxyServes(t *testing.T) {
+func TestConsoleHostAndRoleValidation(t *testing.T) {
 	t.Parallel()
 	const rest = `
 ---
 {kind: IdentityProvider, name: okta, oidc: {issuer: "https://okta.example.com", client_id: mesh}}
 ---
 {kind: Route, name: wiki, hosts: [wiki.example.com, "*.apps.example.com"], path: /docs, upstreams: [{url: "http://10.0.0.1"}]}`
+
 	for console, want := range map[string]string{
 		"hosts: [console.example.com], owners: [okta/platform]":      "",
 		"hosts: [auth.example.com], owners: [okta/platform]":         "proxies serve auth.example.com for sign-in",
@@ -34,7 +35,7 @@ func TestTheConsoleHasAHostThatNoProxyServes(t *testing.T) {
 			_, err = resource.Compile(docs, nil)
 		}
 		if (err == nil) != (want == "") || err != nil && !strings.Contains(err.Error(), want) {
-			t.Errorf("%s: %v, want %q", console, err, want)
+			t.Errorf("console {%s}: got error %v, want %q (empty means no error)", console, err, want)
 		}
 	}
 }
@@ -59,7 +60,7 @@ func TestConsoleRoleNeedsVerifiedAddressFromItsProvider(t *testing.T) {
 		"group address":  {who: identity.Identity{Subject: "okta/1", Email: "team@example.com"}},
 	} {
 		if got := strings.Join(console.EntriesFor(policies, &tc.who), " "); got != tc.want {
-			t.Errorf("%s: matches %q, want %q", name, got, tc.want)
+			t.Errorf("%s: EntriesFor = %q, want %q", name, got, tc.want)
 		}
 	}
 }

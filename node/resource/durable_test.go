@@ -7,7 +7,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-func TestAfterAnswerIsOnlyForPlainHTTP(t *testing.T) {
+func TestDurableAfterAnswerRequiresPlainHTTP(t *testing.T) {
 	t.Parallel()
 	const route = "kind: Route\nname: a\nhosts: [a.example.com]\naudit: {durable: after_answer}\n"
 	for rest, refused := range map[string]bool{
@@ -18,7 +18,7 @@ func TestAfterAnswerIsOnlyForPlainHTTP(t *testing.T) {
 	} {
 		_, err := resource.Parse("mesh.yaml", []byte(route+rest))
 		if refused != (err != nil) || refused && !strings.Contains(err.Error(), "only for plain HTTP") {
-			t.Errorf("%s: %v", rest, err)
+			t.Errorf("%s: got error %v, want refused as \"only for plain HTTP\": %v", rest, err, refused)
 		}
 	}
 }

@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// outline describes findings without their texts.
+// outline summarizes findings by their codes, objects and flags, without their texts.
 func outline(findings finding.List) (text string) {
 	for _, f := range findings {
 		text += fmt.Sprint(f.Code, f.Objects)
@@ -50,12 +50,13 @@ func TestShortenedFindingsKeepUnprovenRules(t *testing.T) {
 		cedar := strings.ReplaceAll(numbered(11, harmless)+numbered(n, unproven), ";,", ";")
 		findings := reviewStored(t, appRoute("")+"--- {kind: Policy, name: p, cedar: '"+cedar+"'}")
 		if got := outline(findings); got != want {
-			t.Errorf("%d unproven rules: got %s, want %s", n, got, want)
+			t.Errorf("%d unproven rules: findings = %s, want %s", n, got, want)
 		}
 
 		// Released CLIs search the warnings for this marker.
 		if texts := strings.Join(finding.Texts(findings), "\n"); strings.Contains(texts, "(not proven") != (n > 0) {
-			t.Errorf("%d unproven rules: the warnings are %q", n, texts)
+			t.Errorf("%d unproven rules: warnings = %q, want the marker \"(not proven\" exactly if a rule is unproven",
+				n, texts)
 		}
 	}
 }
@@ -69,10 +70,11 @@ func TestTooManyAMRValuesAreUnproven(t *testing.T) {
 		return cedarPolicy(name, `permit (principal is User, action, resource == Route::"app") `+
 			`when { context.session.amr.containsAny([`+numbered(values, `"m%d"`)+`]) }`)
 	}
+
 	for values, want := range map[int]string{6: "wider_rule[route/app];", 7: "wider_rule[route/app] unproven;"} {
 		got := reviewStored(t, mesh+appRoute("identity_providers: [okta]")+rule("narrow", 1)+rule("wide", values))
 		if outline(got) != want {
-			t.Errorf("%d values: got %v, want %s", values, got, want)
+			t.Errorf("%d AMR values: findings = %v, want %s", values, got, want)
 		}
 	}
 }
@@ -84,6 +86,7 @@ func TestWideningsHaveCodesAndObjects(t *testing.T) {
 		rerouted = "[route/admin route/app address/app.example.com/admin];"
 	)
 	private, public := appRoute("allow: [{authenticated: true}]"), appRoute("allow: [{anyone: true}]")
+
 	for _, c := range []struct{ before, after, want string }{
 		{private, public, "route_public[route/app];"},
 		{public + "path: /a\n", public, "route_more_public[route/app];"},
@@ -92,7 +95,7 @@ func TestWideningsHaveCodesAndObjects(t *testing.T) {
 		{private + cedarPolicy("f", "forbid (principal, action, resource)"), private, "forbid_removed[policy/f route/app];"},
 	} {
 		if got := outline(configurationOf(t, c.after).WideningFindings(configurationOf(t, c.before))); got != c.want {
-			t.Errorf("got %s, want %s", got, c.want)
+			t.Errorf("WideningFindings = %s, want %s", got, c.want)
 		}
 	}
 }

@@ -22,7 +22,7 @@ const (
 )
 
 func fleetOf(upstreams, fields string) string {
-	return slipMesh + `--- {kind: Route, name: fleet, hosts: ["*.ssh.example.com", "*.s.example"], ` +
+	return baseMeshYAML + `--- {kind: Route, name: fleet, hosts: ["*.ssh.example.com", "*.s.example"], ` +
 		"identity_providers: [okta, corp], upstreams: [" + upstreams + "], " + fields + "}\n"
 }
 
@@ -32,7 +32,7 @@ func loginAt(host, account string, who identity.Identity) policy.Request {
 		Now: time.Date(2027, 1, 4, 12, 0, 0, 0, time.UTC)}
 }
 
-func TestFleetsAreChecked(t *testing.T) {
+func TestSSHFleetRouteValidation(t *testing.T) {
 	t.Parallel()
 	change := strings.NewReplacer
 	for _, tc := range []struct {
@@ -64,16 +64,17 @@ func TestFleetsAreChecked(t *testing.T) {
 		{change("*.s.example", "s.example").Replace(fleetOf(listed, twoAccounts)), refused, "the host needs a wildcard"},
 	} {
 		if _, got, said := applyAfter(nil, tc.text); got != tc.want || !strings.Contains(said, tc.says) {
-			t.Errorf("%s\nis %s with %q, want %s with %q", tc.text[len(slipMesh):], got, said, tc.want, tc.says)
+			t.Errorf("%s\napply result = %s with %q, want %s with %q", tc.text[len(baseMeshYAML):], got, said, tc.want, tc.says)
 		}
 	}
 }
 
-func TestRulesNameServers(t *testing.T) {
+func TestRulesRestrictAccessBySSHServerName(t *testing.T) {
 	t.Parallel()
 	const rules = twoAccounts + ", allow: [{authenticated: true, servers: [web-*, db-1]}], " +
 		"deny: [{servers: web-2, accounts: root}]"
 	ana := identity.Identity{Subject: "okta/ana"}
+
 	for upstreams, want := range map[string]string{
 		listed:   "root@web-1 deploy@web-1 deploy@web-2 root@db-1 deploy@db-1",
 		template: "root@web-1 deploy@web-1 deploy@web-2 root@web-20 deploy@web-20 root@db-1 deploy@db-1",
@@ -89,24 +90,24 @@ func TestRulesNameServers(t *testing.T) {
 				}
 			}
 			if got := strings.Join(allowed, " "); got != want {
-				t.Errorf("%.20s at %s allows %s", upstreams, suffix, got)
+				t.Errorf("upstreams %.20s at %s: allowed logins = %s, want %s", upstreams, suffix, got, want)
 			}
 		}
 	}
 }
 
-func TestRulesForServersFollowTheHostsOfTheirRoute(t *testing.T) {
+func TestServerDenyRuleAppliesAfterHostChange(t *testing.T) {
 	t.Parallel()
 	text := fleetOf(listed, twoAccounts+", allow: [{authenticated: true}], deny: [{servers: db-1}]")
 	before, _, _ := applyAfter(nil, text)
 	c, _, said := applyAfter(before, strings.Replace(text, "*.s.example", "*.new.example", 1))
 	if said != "" || c.Decide(c.Route("fleet"), loginAt("db-1.new.example", "root",
 		identity.Identity{Subject: "okta/ana"}), nil).Allow {
-		t.Errorf("the deny does not hold at the new host; apply says %q", said)
+		t.Errorf("after the host change, apply says %q; want no message and the login to db-1 still denied", said)
 	}
 }
 
-func TestTheRegionOfTheServerDecidesAgain(t *testing.T) {
+func TestPolicyIsReevaluatedInServersRegion(t *testing.T) {
 	t.Parallel()
 	c, _ := compileText(t, fleetOf(listed, twoAccounts+", allow: [{authenticated: true}]")+
 		`--- {kind: Policy, name: p, cedar: '@id("f") forbid (principal, action, resource) `+
@@ -114,7 +115,7 @@ func TestTheRegionOfTheServerDecidesAgain(t *testing.T) {
 	for server, want := range map[string]bool{"web-1": true, "web-2": false} {
 		r := loginAt(server+".s.example", "root", identity.Identity{Subject: "okta/ana"})
 		if d := c.DecideAcrossRegions(c.Route("fleet"), r, func(string) bool { return true }); d.Allow != want {
-			t.Errorf("%s: %+v", server, d)
+			t.Errorf("server %s: decision = %+v, want Allow = %v", server, d, want)
 		}
 	}
 }

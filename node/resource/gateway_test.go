@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-func TestRoutesWithAGateway(t *testing.T) {
+func TestGatewayRouteValidation(t *testing.T) {
 	t.Parallel()
 	const (
 		key      = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIOMqqnkVzrm0SdG6UOoqKLsabgH5C9okWi0dh2l9GKJl"
@@ -22,6 +22,7 @@ func TestRoutesWithAGateway(t *testing.T) {
 		rules    = "audit: {content: true}\nallow: [{anyone: true, accounts: [d*]}]\ndeny: [{accounts: [root]}]\n"
 	)
 	with := func(upstream, field string) string { return strings.Replace(upstream, "}", ", "+field+"}", 1) }
+
 	for _, tc := range []struct{ upstreams, fields, refused string }{
 		{ssh + "," + strings.Replace(ssh, "root@a", `\n`+key+`\n`, 1), users + rules, ""},
 		{with(pg, "server_name: db, min_tls: '1.3'"), roles + rules + "health: tcp", ""},
@@ -64,27 +65,28 @@ func TestRoutesWithAGateway(t *testing.T) {
 		{`{url: "tcp://a:22"}`, rules, "only a route with ssh, postgres or mysql has accounts"},
 		{`{url: "postgres://a"}`, roles, `add the port, as in "postgres://a:5432"`},
 		{`{url: "postgres://u:p@a:1/db"}`, roles, "with host and port only"},
-		{`{url: "SSH://a:22"}`, "", "with host and port only"}, // it would be taken for HTTP
+		{`{url: "SSH://a:22"}`, "", "with host and port only"}, // an upper-case scheme would be treated as HTTP
 		{pg, roles + "timeout: 1s", "timeout: cannot be used with postgres://"},
 	} {
 		_, err := resource.Parse("mesh.yaml",
 			[]byte("kind: Route\nname: t\nhosts: [t.example.com]\nupstreams: ["+tc.upstreams+"]\n"+tc.fields))
 		if (err != nil) != (tc.refused != "") || !strings.Contains(fmt.Sprint(err), tc.refused) {
-			t.Errorf("%s\n%s: %v, want %q", tc.upstreams, tc.fields, err, tc.refused)
+			t.Errorf("upstreams %s\n%s: got error %v, want %q (empty means no error)",
+				tc.upstreams, tc.fields, err, tc.refused)
 		}
 	}
 }
 
-func TestNoPolicyOpensMySQLToAnyone(t *testing.T) {
+func TestMySQLRouteRequiresSignInDespitePermitAllPolicy(t *testing.T) {
 	t.Parallel()
-	c, _ := compileText(t, slipMesh+`--- {kind: Policy, name: p, cedar: '@id("p") permit (principal, action, resource);'}
+	c, _ := compileText(t, baseMeshYAML+`--- {kind: Policy, name: p, cedar: '@id("p") permit (principal, action, resource);'}
 --- {kind: Route, name: db, hosts: [db.example.com], identity_providers: [okta], mysql: {accounts: {a: a}},
   upstreams: [{url: "mysql://a:22"}]}`)
 	for subject, want := range map[string]bool{"okta/ana": true, "corp/ana": false, "": false} {
 		r := loginAt("db.example.com", "a", identity.Identity{Subject: subject})
 		r.Anonymous = subject == ""
 		if c.Decide(c.Route("db"), r, nil).Allow != want {
-			t.Errorf("%q: want %t", subject, want)
+			t.Errorf("subject %q: wrong access decision, want Allow = %t", subject, want)
 		}
 	}
 }

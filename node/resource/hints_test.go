@@ -11,7 +11,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// widens says of each switch of mesh.yaml whether true lets more requests in, or turns a protection off.
+// widens records, for each boolean field of mesh.yaml, whether true admits more requests or turns off a
+// protection.
 var widens = map[string]bool{
 	"anyone": true, "authenticated": true, "exact_paths": true, "forward": true, "plaintext": true,
 	"self_approval": true, "forward_agent": true, "forward_remote": true, "command_line": true, "public": true,
@@ -20,7 +21,8 @@ var widens = map[string]bool{
 	"at_root": false, "admin_only": false, "bare_groups": false,
 }
 
-// eachMapping calls f with the keys of each mapping below a type, and with those of them that are switches.
+// eachMapping calls f for each YAML mapping nested in a type, with the mapping's keys and with its boolean
+// keys (switches).
 func eachMapping(t reflect.Type, f func(keys, switches []string)) {
 	for t.Kind() == reflect.Pointer || t.Kind() == reflect.Slice || t.Kind() == reflect.Map {
 		t = t.Elem()
@@ -28,6 +30,7 @@ func eachMapping(t reflect.Type, f func(keys, switches []string)) {
 	if t.Kind() != reflect.Struct {
 		return
 	}
+
 	var keys, switches []string
 	for field := range t.Fields() {
 		key, _, _ := strings.Cut(field.Tag.Get("yaml"), ",")
@@ -43,38 +46,41 @@ func eachMapping(t reflect.Type, f func(keys, switches []string)) {
 	f(keys, switches)
 }
 
-// mesh.yaml and the Terraform provider both take their hints for keys from names.Suggest.
-func TestNoHintForAKeyWidensAccess(t *testing.T) {
+// The mesh.yaml parser and the Terraform provider both get their "did you mean" hints from names.Suggest.
+func TestKeySuggestionsNeverWidenAccess(t *testing.T) {
 	t.Parallel()
 	check := func(keys, switches []string) {
 		never := func(word, key string) {
 			if hint := names.Suggest(word, keys); strings.Contains(hint, fmt.Sprintf("mean %q", key)) {
-				t.Errorf("%s%s", word, hint)
+				t.Errorf("unknown key %s gets the hint %q, want no suggestion of %s", word, hint, key)
 			}
 		}
+
 		for _, key := range keys {
 			for _, form := range []string{"no_%s", "not_%s", "not%s", "non-%s", "un%s", "dis%s", "%s_not",
 				"except_%s", "exclude_%s", "%s_denied", "Not%s"} {
 				never(fmt.Sprintf(form, key), key)
 			}
 		}
+
 		for _, key := range switches {
 			wide, known := widens[key]
 			if !known {
-				t.Errorf("say in widens whether %s widens access", key)
+				t.Errorf("the boolean field %s is missing from the map widens; add whether it widens access", key)
 			}
-			for i := 0; wide && i+2 <= len(key); i++ { // two letters off, it may be another word
+			for i := 0; wide && i+2 <= len(key); i++ { // a word that differs in two letters may mean something else
 				never(key[:i]+"zz"+key[i+2:], key)
 			}
 		}
 	}
+
 	for _, kind := range resource.Kinds() {
 		spec, _ := resource.NewSpec(kind)
 		eachMapping(reflect.TypeOf(spec), check)
 	}
 }
 
-func TestNoErrorAboutARuleSuggestsAWiderOne(t *testing.T) {
+func TestRuleErrorsNeverSuggestWiderRule(t *testing.T) {
 	t.Parallel()
 	const route = "kind: Route\nname: r\nhosts: [r.example.com]\nanswer: {status: 200}\n"
 	cedar := func(principal string) string {
@@ -82,6 +88,7 @@ func TestNoErrorAboutARuleSuggestsAWiderOne(t *testing.T) {
 	}
 	wider := regexp.MustCompile(`mean "(anyone|allow|allow_paths|serve|groups|paths|ips|write|[\d./]+)"|` +
 		`(anyone|authenticated): true|omit|be true|in each item`)
+
 	cases := map[string]string{
 		"allow: [{everyone: true}]":                        `did you mean "authenticated"`,
 		"allow: [{Everybody: true}]":                       `did you mean "authenticated"`,
@@ -109,6 +116,7 @@ func TestNoErrorAboutARuleSuggestsAWiderOne(t *testing.T) {
 	for _, key := range []string{"anyon", "any_one", "Anyone", "anybody", "someone", "noone", "none", "public"} {
 		cases["allow: [{"+key+": true}]"] = "anyone (no sign-in)"
 	}
+
 	for text, want := range cases {
 		docs, err := resource.Parse("mesh.yaml", []byte(route+text))
 		var config *resource.Configuration
@@ -119,7 +127,7 @@ func TestNoErrorAboutARuleSuggestsAWiderOne(t *testing.T) {
 			_, err = config.Review(docs, func(resource.Ref) bool { return true }, nil)
 		}
 		if said := fmt.Sprint(err); !strings.Contains(said, want) || wider.MatchString(said) {
-			t.Errorf("%s\n%s\nwant %q, and nothing wider", text, said, want)
+			t.Errorf("%s\ngot error: %s\nwant it to contain %q and to suggest no wider rule", text, said, want)
 		}
 	}
 }

@@ -22,7 +22,7 @@ func dataURL(mediaType string, data []byte) string {
 	return "data:" + mediaType + ";base64," + base64.StdEncoding.EncodeToString(data)
 }
 
-// withImages compiles a mesh with this logo and this icon, on a TCP route.
+// withImages compiles a mesh that has the given organization logo, and a TCP route with the given icon.
 func withImages(logo, icon string) (*resource.Configuration, error) {
 	docs, err := resource.Parse("mesh.yaml", []byte(`{kind: Settings, name: mesh, issuer: "https://auth.example.com", `+
 		"sign_in_host: auth.example.com, organization: {name: Example, logo: "+strconv.Quote(logo)+"}}\n---\n"+
@@ -34,13 +34,14 @@ func withImages(logo, icon string) (*resource.Configuration, error) {
 	return resource.Compile(docs, nil)
 }
 
-func TestLogosAndIconsAreImagesThatLoadNothing(t *testing.T) {
+func TestLogosAndIconsMustBeSelfContainedImages(t *testing.T) {
 	t.Parallel()
 	var asPNG, asJPEG bytes.Buffer
 	picture := image.NewGray(image.Rect(0, 0, 4, 4))
 	if png.Encode(&asPNG, picture) != nil || jpeg.Encode(&asJPEG, picture, nil) != nil {
-		t.Fatal("no image")
+		t.Fatal("cannot encode the test image as PNG and JPEG")
 	}
+
 	pngURL, drawing := dataURL("image/png", asPNG.Bytes()), svg(`<path id="a" d="M0 0h1"/><use href="#a"/>`)
 	declared := `<?xml version="1.0" encoding="iso-8859-1"?>` + drawing
 	for name, test := range map[string]struct{ text, url, refused string }{
@@ -66,27 +67,28 @@ func TestLogosAndIconsAreImagesThatLoadNothing(t *testing.T) {
 		switch {
 		case test.refused != "":
 			if err == nil || strings.Count(err.Error(), test.refused) != 2 {
-				t.Errorf("%s: %v, want %q for the logo and for the icon", name, err, test.refused)
+				t.Errorf("%s: got error %v, want %q for both the logo and the icon", name, err, test.refused)
 			}
 		case err != nil:
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: got error %v, want none", name, err)
 		case c.Settings.Organization.LogoURL() != test.url || c.Route("db").IconURL() != test.url:
-			t.Errorf("%s: icon %q, want %q", name, c.Route("db").IconURL(), test.url)
+			t.Errorf("%s: icon URL = %q, want %q for both the icon and the logo", name, c.Route("db").IconURL(), test.url)
 		}
 	}
+
 	large := svg(strings.Repeat("<g/>", 5<<10))
 	if _, err := withImages(large, large); err == nil || strings.Contains(err.Error(), "organization.logo") {
-		t.Errorf("20 KiB: %v, want that only the icon is refused", err)
+		t.Errorf("image of 20 KiB: got error %v, want only the icon refused", err)
 	}
 }
 
-func TestAnIconMayBeAFewCharacters(t *testing.T) {
+func TestIconMayBeShortTextOrEmoji(t *testing.T) {
 	t.Parallel()
 	for icon, valid := range map[string]bool{"HR": true, "CRM": true, "📊": true, "👩🏽\u200d💻": true, "🇵🇹": true,
 		"Wiki": false, " ": false, "a\u202e": false, "\u0301": false, "a" + strings.Repeat("\u0301", 30): false} {
 		c, err := withImages("", icon)
 		if (err == nil) != valid || valid && c.Route("db").IconURL() != "" {
-			t.Errorf("icon %q: %v, want valid: %t, and no image", icon, err, valid)
+			t.Errorf("icon %q: got error %v, want valid = %t and no image URL", icon, err, valid)
 		}
 	}
 }
@@ -98,7 +100,7 @@ func FuzzImage(f *testing.F) {
 	f.Fuzz(func(t *testing.T, text string) {
 		_, _ = withImages(text, text) // it must not panic
 		if url := (resource.Organization{Logo: text}).LogoURL(); !shape.MatchString(url) {
-			t.Errorf("URL %q", url)
+			t.Errorf("LogoURL = %q, want it empty or a base64 data URL of an image", url)
 		}
 	})
 }

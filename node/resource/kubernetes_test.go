@@ -18,7 +18,7 @@ func clusterRoute(fields string) ([]resource.Document, error) {
 		fields+"}"))
 }
 
-func TestKubernetesFields(t *testing.T) {
+func TestKubernetesRouteValidation(t *testing.T) {
 	t.Parallel()
 	for fields, refused := range map[string]string{
 		clusterUpstream + "assertion: {groups: all}":                  "",
@@ -34,13 +34,13 @@ func TestKubernetesFields(t *testing.T) {
 	} {
 		_, err := clusterRoute(fields)
 		if (err == nil) != (refused == "") || err != nil && !strings.Contains(err.Error(), refused) {
-			t.Errorf("%s: %v, want %q", fields, err, refused)
+			t.Errorf("%s: got error %v, want %q (empty means no error)", fields, err, refused)
 		}
 	}
 }
 
-// Proxies, explain, diff and policy tests all decide by Configuration.Decide.
-func TestReadingKubernetesOpensNoConnection(t *testing.T) {
+// The proxies, explain, diff and policy tests all call Configuration.Decide, so this test covers them all.
+func TestKubernetesReadAccessExcludesExecAndProxy(t *testing.T) {
 	t.Parallel()
 	docs, err := clusterRoute(clusterUpstream + "allow: [{anyone: true, methods: read}]")
 	if err != nil {
@@ -50,11 +50,13 @@ func TestReadingKubernetesOpensNoConnection(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	allows := func(subject, method, path string) bool {
 		return c.Decide(c.Route("prod"), policy.Request{Principal: identity.Identity{Subject: subject},
 			Anonymous: subject == "", Method: method, Host: "k8s.example.com", Path: path, Now: time.Now(),
 			SourceIP: netip.MustParseAddr("192.0.2.1"), Region: "eu"}, nil).Allow
 	}
+
 	const pods = "/api/v1/namespaces/shop/pods"
 	for path, want := range map[string]bool{
 		"/": true, "/api": true, pods: true, pods + "/web/log": true, pods + "/exec": true,
@@ -68,18 +70,19 @@ func TestReadingKubernetesOpensNoConnection(t *testing.T) {
 	} {
 		for _, method := range []string{"GET", "HEAD", "OPTIONS"} {
 			if got := allows("service/ci", method, path); got != want {
-				t.Errorf("%s %s: allowed %t", method, path, got)
+				t.Errorf("%s %s: allowed = %t, want %t", method, path, got, want)
 			}
 		}
 	}
-	for _, subject := range []string{"", "service/ci "} { // a header would lose the space
+
+	for _, subject := range []string{"", "service/ci "} { // the trailing space would be lost in an HTTP header
 		if allows(subject, "GET", pods) {
-			t.Errorf("the subject %q is allowed, and cannot be impersonated", subject)
+			t.Errorf("subject %q is allowed, want it denied because it cannot be impersonated", subject)
 		}
 	}
 }
 
-func TestKubernetesProxyToken(t *testing.T) {
+func TestKubernetesProxyTokenValidation(t *testing.T) {
 	t.Parallel()
 	const good = `upstreams: [{url: "https://kubernetes.default.svc", region: eu}]`
 	for fields, refused := range map[string]string{
@@ -92,7 +95,7 @@ func TestKubernetesProxyToken(t *testing.T) {
 		_, err := resource.Parse("mesh.yaml", []byte("{kind: Route, name: prod, hosts: [k8s.example.com], "+
 			"kubernetes: {proxy_token: prod}, "+fields+"}"))
 		if (err == nil) != (refused == "") || err != nil && !strings.Contains(err.Error(), refused) {
-			t.Errorf("%s: %v, want %q", fields, err, refused)
+			t.Errorf("%s: got error %v, want %q (empty means no error)", fields, err, refused)
 		}
 	}
 }

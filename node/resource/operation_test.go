@@ -13,7 +13,7 @@ import (
 
 const toolRoute = "kind: Route\nname: t\nhosts: [t.example.com]\nupstreams: [{url: 'http://10.0.0.9:8080'}]\n"
 
-func TestRulesNeedAProtocolWithToolsOrAccounts(t *testing.T) {
+func TestToolAndAccountRulesRequireMatchingProtocol(t *testing.T) {
 	t.Parallel()
 	for fields, refused := range map[string]string{
 		"mcp: {}\nallow: [{anyone: true, tools: [a]}]\ndeny: [{tools: b}]": "",
@@ -25,7 +25,7 @@ func TestRulesNeedAProtocolWithToolsOrAccounts(t *testing.T) {
 	} {
 		_, err := resource.Parse("mesh.yaml", []byte(toolRoute+fields))
 		if (err != nil) != (refused != "") || !strings.Contains(fmt.Sprint(err), refused) {
-			t.Errorf("%s: %v, want %q", fields, err, refused)
+			t.Errorf("%s: got error %v, want %q (empty means no error)", fields, err, refused)
 		}
 	}
 }
@@ -43,7 +43,7 @@ func compileText(t *testing.T, text string) (*resource.Configuration, []resource
 	return config, docs
 }
 
-func TestReviewOfCedarThatReadsTools(t *testing.T) {
+func TestReviewFlagsCedarThatReadsUnavailableContext(t *testing.T) {
 	t.Parallel()
 	const one, zone = `resource == Route::"t"`, `resource in Zone::"z"`
 	for _, c := range []struct {
@@ -55,7 +55,7 @@ func TestReviewOfCedarThatReadsTools(t *testing.T) {
 		{"mcp: {}\nzone: z", zone, "tool", "Policy", false, ""},
 		{"mcp: {}", "resource", "tool", "Policy", false, ""},
 		{"", one, "tool", "Policy", true, "Policy/p: id reads context.tool, but Route/t has none"},
-		{"", one, "tool", "Route", true, "Route/t has none"}, // it has lost mcp
+		{"", one, "tool", "Route", true, "Route/t has none"}, // the change removed mcp from the route
 		{"", one, "tool", "Zone", false, "Route/t has none"},
 		{"mcp: {}", one, "account", "Policy", true, "reads context.account"},
 		{"mcp: {}", zone, "tool", "Policy", false, "none of its routes has one"},
@@ -66,13 +66,14 @@ func TestReviewOfCedarThatReadsTools(t *testing.T) {
 		warnings, err := config.Review(docs, func(ref resource.Ref) bool { return ref.Kind == c.changed }, nil)
 		said := fmt.Sprint(warnings, err)
 		if (err != nil) != c.refused || !strings.Contains(said, c.says) || c.says == "" && len(warnings) > 0 {
-			t.Errorf("%+v: %s", c, said)
+			t.Errorf("case %+v: Review = %s, want refused = %v and the text %q", c, said, c.refused, c.says)
 		}
 	}
 }
 
-// Nobody reads the calls that come by the plain route, and the server may take /mcp.json for /mcp.
-func TestAPlainRouteLeadsToNoMCPServerByAFormat(t *testing.T) {
+// Tool calls that arrive through the plain route are not inspected, and the server may treat /mcp.json as
+// /mcp.
+func TestPlainRouteCannotReachMCPEndpointViaFormatSuffix(t *testing.T) {
 	t.Parallel()
 	config, _ := compileText(t, toolRoute+"allow: [{anyone: true}]\n---\n"+
 		strings.Replace(toolRoute, "name: t", "name: m", 1)+"path: /mcp\nmcp: {}\nallow: [{anyone: true, tools: [a]}]")
@@ -80,7 +81,7 @@ func TestAPlainRouteLeadsToNoMCPServerByAFormat(t *testing.T) {
 		r := policy.Request{Anonymous: true, Method: "POST", Host: "t.example.com", Path: path, Region: "eu",
 			SourceIP: netip.MustParseAddr("192.0.2.1"), Now: time.Unix(1, 0)}
 		if d := config.Decide(config.Match(r.Host, path), r, nil); d.Allow != want {
-			t.Errorf("%s: %s", path, d.Reason)
+			t.Errorf("%s: wrong access decision (reason %q), want Allow = %v", path, d.Reason, want)
 		}
 	}
 }

@@ -15,12 +15,13 @@ const (
 	allowOwn = ", allow: [{authenticated: true, accounts: [(own)]}]"
 )
 
-func TestWhoseAccountANameIs(t *testing.T) {
+func TestPersonalAccountIsDerivedFromEmailOrClaim(t *testing.T) {
 	t.Parallel()
 	at := func(email string) identity.Identity { return identity.Identity{Subject: "okta/1", Email: email} }
 	with := func(claim, value string) identity.Identity {
 		return identity.Identity{Subject: "okta/1", Email: "ana@example.com", Claims: map[string]string{claim: value}}
 	}
+
 	for _, tc := range []struct {
 		route        string
 		who          identity.Identity
@@ -63,18 +64,20 @@ func TestWhoseAccountANameIs(t *testing.T) {
 		c, _ := compileText(t, fleetOf(template, tc.route+allowOwn))
 		d := c.Decide(c.Route("fleet"), loginAt("a.s.example", tc.account, tc.who), nil)
 		if d.Allow != (tc.why == "") || !strings.Contains(d.Reason, tc.why) {
-			t.Errorf("%+v as %s: %+v, want %q", tc.who, tc.account, d, tc.why)
+			t.Errorf("%+v logging in as %s: decision = %+v, want the denial reason %q (empty means allowed)",
+				tc.who, tc.account, d, tc.why)
 		}
 	}
 }
 
-func TestOnlyARuleThatNamesItGrantsThePersonalAccount(t *testing.T) {
+func TestPersonalAccountRequiresExplicitOwnRule(t *testing.T) {
 	t.Parallel()
 	cedar := func(effect, conditions string) string {
 		return `--- {kind: Policy, name: p, cedar: '@id("p") ` + effect + " (principal, action, resource) " + conditions + ";'}"
 	}
 	const has = "when { context has account && context.account "
 	ana := identity.Identity{Subject: "okta/1", Email: "ana@example.com"}
+
 	for _, tc := range []struct {
 		rules, cedar string
 		want         bool
@@ -103,21 +106,23 @@ func TestOnlyARuleThatNamesItGrantsThePersonalAccount(t *testing.T) {
 		c, _ := compileText(t, fleetOf(template, byDomain+tc.rules)+tc.cedar)
 		r := loginAt("a.s.example", "ana", ana)
 		if d := c.Decide(c.Route("fleet"), r, nil); d.Allow != tc.want {
-			t.Errorf("%s %s: %+v", tc.rules, tc.cedar, d)
+			t.Errorf("rules %s %s: decision = %+v, want Allow = %v", tc.rules, tc.cedar, d, tc.want)
 		}
+
 		c.Route("fleet").Address(&r)
 		why, err := c.Policy.Explain(&r)
-		applies := map[bool]bool{} // by Forbid
+		applies := map[bool]bool{} // keyed by whether the policy is a forbid
 		for _, check := range why.Checks {
 			applies[check.Policy.Forbid] = applies[check.Policy.Forbid] || check.Applies
 		}
 		if err != nil || (applies[false] && !applies[true]) != tc.want {
-			t.Errorf("%s %s is explained as %+v: %v", tc.rules, tc.cedar, why, err)
+			t.Errorf("rules %s %s: Explain = %+v, error %v; want it to agree with Allow = %v",
+				tc.rules, tc.cedar, why, err, tc.want)
 		}
 	}
 }
 
-func TestPersonalAccountsAreChecked(t *testing.T) {
+func TestPersonalAccountsValidation(t *testing.T) {
 	t.Parallel()
 	own := func(fields string) string {
 		return fleetOf(template, "ssh: {personal_accounts: {"+fields+"}}"+allowOwn)
@@ -125,6 +130,7 @@ func TestPersonalAccountsAreChecked(t *testing.T) {
 	corp := func(provider string) string {
 		return strings.Replace(own("provider: corp, claim: a"), `oidc: {issuer: "https://corp.example.com",`, provider, 1)
 	}
+
 	for text, says := range map[string]string{
 		own("provider: okta"):                                       "either domain or claim",
 		own("provider: okta, domain: a.com, claim: a"):              "either domain or claim",
@@ -142,14 +148,15 @@ func TestPersonalAccountsAreChecked(t *testing.T) {
 		corp(`oidc: {issuer: "https://login.microsoftonline.com/common/v2.0",`): "each tenant of corp",
 	} {
 		if _, got, said := applyAfter(nil, text); got != refused || !strings.Contains(said, says) {
-			t.Errorf("%s is %s with %q, want %q", text[strings.LastIndex(text, "upstreams"):], got, said, says)
+			t.Errorf("%s: apply result = %s with %q, want it refused with %q",
+				text[strings.LastIndex(text, "upstreams"):], got, said, says)
 		}
 	}
 }
 
-func TestRulesForAccountsAreHeldAgainstTheRoute(t *testing.T) {
+func TestAccountRulesAreCheckedAgainstRouteAccounts(t *testing.T) {
 	t.Parallel()
-	for rules, want := range map[string]slip{
+	for rules, want := range map[string]ruleMistake{
 		allowOwn + ", deny: [{accounts: [ana, bo*]}]":                {want: silent},
 		allowOwn + ", deny: [{accounts: [shraed]}]":                  {want: warned, says: `did you mean "shared"?`},
 		allowOwn + ", deny: [{accounts: [Ana]}]":                     {want: refused, says: "no such account"},
@@ -159,7 +166,7 @@ func TestRulesForAccountsAreHeldAgainstTheRoute(t *testing.T) {
 		", allow: [{groups: [okta/a], accounts: [an*]}]":             {want: warned, says: "lists no such account"},
 	} {
 		if _, got, said := applyAfter(nil, fleetOf(template, byDomain+rules)); got != want.want || !strings.Contains(said, want.says) {
-			t.Errorf("%s is %s with %q", rules, got, said)
+			t.Errorf("rules %s: apply result = %s with %q, want %s with %q", rules, got, said, want.want, want.says)
 		}
 	}
 }

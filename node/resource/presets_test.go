@@ -9,11 +9,11 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-func TestAPresetFillsInWhatTheResourceLeavesOut(t *testing.T) {
+func TestProviderPresetFillsInDefaults(t *testing.T) {
 	t.Parallel()
 	const entra = "https://login.microsoftonline.com/9122040d-6c67-4c5b-b112-36a304b66dad/v2.0"
 	for name, test := range map[string]struct {
-		yaml string // after the client's id and secret
+		yaml string // OIDC fields besides the client ID and secret
 		want resource.OIDC
 	}{
 		"google":   {"", resource.OIDC{Issuer: "https://accounts.google.com"}},
@@ -29,25 +29,26 @@ func TestAPresetFillsInWhatTheResourceLeavesOut(t *testing.T) {
 		docs, err := resource.Parse("mesh.yaml", []byte("kind: IdentityProvider\nname: p\npreset: "+name+
 			"\noidc:\n  client_id: c\n  client_secret: {secret: s}\n  "+fields+"\n"))
 		if err != nil {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("preset %s: Parse: %v", name, err)
 			continue
 		}
 		config, err := resource.Compile(docs, nil)
 		if err != nil {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("preset %s: Compile: %v", name, err)
 			continue
 		}
+
 		test.want.ClientID, test.want.ClientSecret.Secret = "c", "s"
 		if diff := cmp.Diff(test.want, config.Providers["p"].OIDC); diff != "" {
-			t.Errorf("%s (-want +got):\n%s", name, diff)
+			t.Errorf("preset %s: OIDC settings differ (-want +got):\n%s", name, diff)
 		}
 		if written := docs[0].Spec.(*resource.IdentityProvider); written.OIDC.GroupsClaim == "realm_access.roles" {
-			t.Errorf("%s: what the administrator wrote was changed", name)
+			t.Errorf("preset %s: Compile wrote the preset's groups claim into the document, want the document unchanged", name)
 		}
 	}
 }
 
-func TestAPresetSaysWhatIsMissing(t *testing.T) {
+func TestProviderPresetErrorsExplainWhatIsMissing(t *testing.T) {
 	t.Parallel()
 	for yaml, want := range map[string]string{
 		"preset: keycloack\noidc: {client_id: c, issuer: 'https://k.example'}": `did you mean "keycloak"?`,
@@ -58,7 +59,7 @@ func TestAPresetSaysWhatIsMissing(t *testing.T) {
 	} {
 		_, err := resource.Parse("mesh.yaml", []byte("kind: IdentityProvider\nname: p\n"+yaml+"\n"))
 		if err == nil || !strings.Contains(err.Error(), want) {
-			t.Errorf("%q: %v, want %q", yaml, err, want)
+			t.Errorf("Parse(%q): got error %v, want one that contains %q", yaml, err, want)
 		}
 	}
 }

@@ -26,6 +26,7 @@ func TestReviewRefusesOnlyChangedResources(t *testing.T) {
 	const settings = "---\nkind: Settings\nname: mesh\nissuer: https://a.example.com\n" +
 		"sign_in_host: a.example.com\n"
 	const service = "---\nkind: Service\nname: ci\ntokens: [{issuer: 'https://ci.example.com', claims: "
+
 	for _, c := range []struct {
 		text, says string
 		refused    bool
@@ -55,7 +56,7 @@ func TestReviewRefusesOnlyChangedResources(t *testing.T) {
 		{forbid(`principal has email && principal.email like "*@example.com"`), "", false},
 		{forbid(`principal has email && principal.email like "*@example.com;"`), `write "*@example.com"`, true},
 		{forbid(`principal has domain && principal.domain like "*@example.com"`), "a domain cannot contain @", true},
-		{`deny: [{groups: ["okta/odd "]}]`, "", false}, // a user really has it
+		{`deny: [{groups: ["okta/odd "]}]`, "", false}, // a known user really is in this group
 		{`deny: [{groups: [okta/ops]}, {groups: [okta/Ops]}]`, `the configuration also has "okta/ops"`, false},
 		{settings + `console: {hosts: [c.example.com], owners: ["okta/eng\u200b"]}`, "console.owners", true},
 		{settings + `console: {hosts: [c.example.com], operators: ["okta/ eng"]}`, `write "okta/eng"`, true},
@@ -72,19 +73,21 @@ func TestReviewRefusesOnlyChangedResources(t *testing.T) {
 		if err != nil {
 			t.Fatal(c.text, err)
 		}
+
 		for _, changed := range []bool{true, false} {
 			warnings, err := config.Review(docs, func(resource.Ref) bool { return changed }, known)
 			said := fmt.Sprint(warnings, err)
 			if (err != nil) != (changed && c.refused) || !strings.Contains(said, c.says) ||
 				c.says == "" && len(warnings) > 0 || strings.Contains(said, "SECRET") {
-				t.Errorf("%s, changed %v: %s", c.text, changed, said)
+				t.Errorf("%s (changed: %v): Review = %s, want the text %q without the secret, and an error only for a changed, invalid resource",
+					c.text, changed, said, c.says)
 			}
 		}
 	}
 }
 
-// Go reads the first certificate of such a text, and skips the second without an error.
-func TestNoCertificateOfCAIsLeftOut(t *testing.T) {
+// Go reads the first certificate of such a PEM bundle, and skips the second without an error.
+func TestUnreadableCertificateInCABundleIsReported(t *testing.T) {
 	t.Parallel()
 	public, private, _ := ed25519.GenerateKey(nil)
 	der, err := x509.CreateCertificate(rand.Reader, &x509.Certificate{}, &x509.Certificate{}, public, private)
@@ -92,6 +95,7 @@ func TestNoCertificateOfCAIsLeftOut(t *testing.T) {
 		t.Fatal(err)
 	}
 	cert := string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}))
+
 	for _, text := range []string{
 		"kind: Route\nname: r\nhosts: [r.example.com]\nupstreams: [{url: 'https://a', ca: %q}]",
 		"kind: IdentityProvider\nname: okta\noidc: {issuer: 'https://a', client_id: c, ca: %q}",
@@ -112,18 +116,18 @@ func TestNoCertificateOfCAIsLeftOut(t *testing.T) {
 				_, err = config.Review(docs, func(resource.Ref) bool { return true }, nil)
 			}
 			if !strings.Contains(fmt.Sprint(err), says) {
-				t.Errorf("%.25q: %v, want %q", text, err, says)
+				t.Errorf("document %.25q: got error %v, want %q", text, err, says)
 			}
 		}
 	}
 }
 
-// The stored route has no weight then, so a route to which somebody adds only this would count as unchanged.
+// A weight of 0 is omitted from the stored route, so a change that only adds it would count as no change.
 func TestWeightZeroIsRefused(t *testing.T) {
 	t.Parallel()
 	_, err := resource.Parse("mesh.yaml",
 		[]byte("kind: Route\nname: r\nhosts: [r.example.com]\nupstreams: [{url: 'http://a', weight: 0}]\n"))
 	if err == nil || !strings.Contains(err.Error(), "weight: must be at least 1") {
-		t.Error(err)
+		t.Errorf("Parse: got error %v, want \"weight: must be at least 1\"", err)
 	}
 }

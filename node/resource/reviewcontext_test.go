@@ -12,7 +12,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// flawedRoutes returns a configuration in which each kind of search has a finding for each route.
+// flawedRoutes returns a configuration with n routes. Each of the review's three searches has one finding
+// for each route.
 func flawedRoutes(n int) *resource.Configuration {
 	text := `{kind: Settings, name: mesh, issuer: 'https://auth.example.com', sign_in_host: auth.example.com}
 ---
@@ -53,21 +54,22 @@ func TestInterruptedReviewCachesNoPartialResult(t *testing.T) {
 	want, err := reviewUnchanged(whole, flawedRoutes(2), flawedRoutes(routes))
 	checks := plenty - whole.left
 	if err != nil || len(want) != routes*searches || checks < routes*searches {
-		t.Fatalf("%d checks of the context, findings %q, error %v", checks, want, err)
+		t.Fatalf("complete review: %d context checks, findings %q, error %v; want at least 9 checks, 9 findings and no error",
+			checks, want, err)
 	}
 
 	for n := range checks {
 		before, after := flawedRoutes(2), flawedRoutes(routes)
 		if got, err := reviewUnchanged(&countdown{t.Context(), n}, before, after); len(got) > 0 || !errors.Is(err, context.Canceled) {
-			t.Errorf("canceled after %d checks: got %q and %v", n, got, err)
+			t.Errorf("review canceled after %d checks: findings %q, error %v; want none and context.Canceled", n, got, err)
 		}
 		if got, _ := reviewUnchanged(t.Context(), before, after); !slices.Equal(got, want) {
-			t.Errorf("after an interruption at check %d: got %q, want %q", n, got, want)
+			t.Errorf("review after an interruption at check %d: findings %q, want %q", n, got, want)
 		}
 	}
 }
 
-// Allocations stand in for work, so this test must not be parallel.
+// This test measures work by counting allocations, so it must not run in parallel.
 func TestCanceledReviewSkipsItsSearches(t *testing.T) {
 	work := func(ctx context.Context) float64 {
 		fresh := []*resource.Configuration{flawedRoutes(20), flawedRoutes(20)} // AllocsPerRun warms up once
@@ -78,6 +80,7 @@ func TestCanceledReviewSkipsItsSearches(t *testing.T) {
 	}
 
 	if whole, canceled := work(t.Context()), work(&countdown{t.Context(), 0}); canceled > whole/20 {
-		t.Errorf("a canceled review made %.0f of %.0f allocations", canceled, whole)
+		t.Errorf("a canceled review made %.0f allocations, want at most 5%% of the %.0f of a complete review",
+			canceled, whole)
 	}
 }

@@ -8,11 +8,11 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// publicKey is that of RFC 7517, appendix A.1.
+// publicKey is a JWK set with the example EC key from RFC 7517, appendix A.1.
 const publicKey = `{"keys":[{"kty":"EC","crv":"P-256","x":"MKBCTNIcKUSDii11ySs3526iDZ8AiTo7Tu6KPAqv7D4",
 "y":"4Etl6SRW2YiLUrN5vfvVHuhp7x8PxltmWWlbbM4IFyM","kid":"1"}]}`
 
-func TestATokenMustSayWhoseItIs(t *testing.T) {
+func TestServiceTokenRuleValidation(t *testing.T) {
 	t.Parallel()
 	const gitHub, gitLab = "issuer: https://token.actions.githubusercontent.com", "issuer: https://gitlab.com/"
 	for token, want := range map[string]string{
@@ -58,21 +58,21 @@ func TestATokenMustSayWhoseItIs(t *testing.T) {
 			_, err := resource.Parse("m.yaml", []byte("kind: Service\nname: s\ntokens:\n- {"+token+"}\n"))
 			if want == "" && err != nil || want != "" && (!fault.Is(err, fault.Invalid) ||
 				!strings.Contains(err.Error(), want)) {
-				t.Errorf("%v, want %q", err, want)
+				t.Errorf("Parse: got error %v, want an Invalid error with %q (empty means no error)", err, want)
 			}
 		})
 	}
 }
 
-func TestTwoServicesCannotHaveTheSameTokens(t *testing.T) {
+func TestTwoServicesCannotShareTokenRule(t *testing.T) {
 	t.Parallel()
 	one := "kind: Service\nname: a\ntokens:\n- {issuer: 'https://id.example.com', claims: {a: b}}\n"
 	two := "---\n" + strings.Replace(one, "name: a", "name: b", 1)
 	if _, err := compile(t, one+two); !fault.Is(err, fault.Invalid) ||
 		!strings.Contains(err.Error(), "Service/b: tokens[0]: these tokens already belong to Service/a") {
-		t.Error(err)
+		t.Errorf("Compile with the same token rule in two services: got error %v, want a conflict with Service/a", err)
 	}
 	if _, err := compile(t, one+strings.Replace(two, "a: b", "a: c", 1)); err != nil {
-		t.Error(err)
+		t.Errorf("Compile with different token rules: got error %v, want none", err)
 	}
 }

@@ -6,7 +6,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-func TestTheDomainOfTwoHostsIsOneThatBrowsersTake(t *testing.T) {
+func TestReturnHostFindsSharedCookieDomain(t *testing.T) {
 	t.Parallel()
 	for hosts, want := range map[[2]string]string{
 		{"auth.example.com", "billing.example.com"}:       "example.com",
@@ -15,7 +15,7 @@ func TestTheDomainOfTwoHostsIsOneThatBrowsersTake(t *testing.T) {
 		{"auth.example.co.uk", "billing.example.co.uk"}:   "example.co.uk",
 		{"auth.example.co.uk", "billing.example2.co.uk"}:  "",
 		{"auth.example.com", "auth.example.org"}:          "",
-		{"auth.github.io", "billing.github.io"}:           "", // hosts of two customers
+		{"auth.github.io", "billing.github.io"}:           "", // a public suffix: the hosts belong to different owners
 		{"auth.localhost", "billing.localhost"}:           "",
 		{"auth.mesh.localhost", "billing.mesh.localhost"}: "mesh.localhost",
 		{"auth", "billing"}:                               "",
@@ -26,11 +26,12 @@ func TestTheDomainOfTwoHostsIsOneThatBrowsersTake(t *testing.T) {
 		} {
 			by, domain := s.ReturnHost(hosts[1])
 			if domain != want || (by == hosts[0]) != (want != "") {
-				t.Errorf("%q: %q by %q, want %q", hosts, domain, by, want)
+				t.Errorf("hosts %q: ReturnHost = domain %q via host %q, want domain %q", hosts, domain, by, want)
 			}
 		}
+
 		if _, got := (&resource.Settings{SignInHost: hosts[1]}).ReturnHost(hosts[0]); got != want {
-			t.Errorf("%q, the other way round: %q, want %q", hosts, got, want)
+			t.Errorf("hosts %q in reverse order: ReturnHost = domain %q, want %q", hosts, got, want)
 		}
 	}
 }

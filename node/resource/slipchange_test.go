@@ -9,16 +9,17 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-func TestOnlyAValueThatAChangeAddsIsRefused(t *testing.T) {
+func TestOnlyNewlyAddedRuleMistakesAreRefused(t *testing.T) {
 	t.Parallel()
 	const forbidRoot = `context has account && context.account == "root"`
 	renamed := func(text string) string { return strings.Replace(text, "[deploy, root]", "[deploy, admin]", 1) }
 	const child = "--- {kind: Route, name: child, hosts: [prom.example.com], path: /prom/x, answer: {status: 200}}"
 	stored := withRule("ssh", `{accounts: [Root]}`)
+
 	for name, c := range map[string]struct {
 		before, after string
 		want          outcome
-		says, status  string // empty: status has no warning
+		says, status  string // expected text from apply and from status; an empty status means no warning
 	}{
 		"nothing changes": {stored, stored, warned, `"Root"`, `Route/ssh: deny[0]: account "Root"`},
 		"a rule before it": {stored, withRule("ssh", `{users: [okta/1]}, {groups: [okta/a], accounts: [deploy, Root]}`),
@@ -45,14 +46,15 @@ func TestOnlyAValueThatAChangeAddsIsRefused(t *testing.T) {
 		"a stored name is misspelt": {withRule("web", `{groups: ["okta/eng "]}`), withRule("web", `{groups: ["okta/eng "]}`),
 			warned, `write "okta/eng"`, `Route/web: deny[0]: group "okta/eng "`},
 	} {
-		before, _ := compileText(t, c.before) // as a node loads it
+		before, _ := compileText(t, c.before) // compile without a review, as a node loads a stored configuration
 		after, got, said := applyAfter(before, c.after)
 		if got != c.want || !strings.Contains(said, c.says) {
-			t.Errorf("%s: %s: %s", name, got, said)
+			t.Errorf("%s: apply result = %s with %q, want %s with %q", name, got, said, c.want, c.says)
 		}
+
 		status := after.RuleWarnings()
 		if (len(status) == 0) != (c.status == "") || !strings.Contains(fmt.Sprint(status), c.status) {
-			t.Errorf("%s: status: %s", name, status)
+			t.Errorf("%s: status warnings = %s, want %q", name, status, c.status)
 		}
 	}
 }
@@ -65,22 +67,26 @@ func numbered(n int, format string) string {
 	return strings.Join(texts, ", ")
 }
 
-// A search that tried each combination would give up, and say so.
+// A search that tried every combination of these values would give up, and report that instead.
 func TestEachValueOfLongListsIsChecked(t *testing.T) {
 	t.Parallel()
 	lists := fmt.Sprintf("groups: [%s], ips: [%s], methods: [read, write], ", numbered(500, "okta/g%d"),
 		numbered(250, "10.%d.0.0/16"))
+
 	_, got, said := applyAfter(nil, withRule("prom", "{"+lists+"paths: ["+numbered(500, "/prom/%d/")+", /last/]}"))
 	if got != refused || strings.Count(said, "\n") > 0 || !strings.Contains(said, `"/last/"`) {
-		t.Errorf("the last path is wrong: %s: %s", got, said)
+		t.Errorf("one wrong path at the end: apply result = %s with %q, want a one-line refusal that names /last/",
+			got, said)
 	}
+
 	_, got, said = applyAfter(nil, withRule("prom", "{"+lists+"paths: ["+numbered(500, "/%d/")+"]}"))
 	if got != refused || !strings.HasSuffix(said, "Route/prom: and 490 more values") {
-		t.Errorf("all paths are wrong: %s: %s", got, said)
+		t.Errorf("500 wrong paths: apply result = %s with %q, want a refusal that ends with \"and 490 more values\"",
+			got, said)
 	}
 }
 
-func TestARuleThatIsTooHardIsNamedAndNotRefused(t *testing.T) {
+func TestTooComplexRuleCausesWarningNotRefusal(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 
@@ -90,13 +96,13 @@ func TestARuleThatIsTooHardIsNamedAndNotRefused(t *testing.T) {
 	}
 	rule += `when { ["X", "Y", "Z"].contains(context.http.method) }`
 	if _, got, said := applyAfter(nil, withRule("ssh", rule)); got != warned || !strings.Contains(said, "too many") {
-		t.Errorf("%s: %s", got, said)
+		t.Errorf("apply result = %s with %q, want a warning with \"too many\"", got, said)
 	}
 }
 
 func routesWithDenies(n int) string {
 	var text strings.Builder
-	text.WriteString(slipMesh)
+	text.WriteString(baseMeshYAML)
 	for i := range n {
 		fmt.Fprintf(&text, "--- {kind: Route, name: r%d, hosts: [h.example.com], path: /%04[1]d, %s"+
 			"deny: [{groups: [okta/contractors], paths: [/%04[1]d/admin/]}]}\n", i, website+signedIn)
@@ -104,11 +110,13 @@ func routesWithDenies(n int) string {
 	return text.String()
 }
 
-// It counts allocations, not time. It is not parallel, because the count is that of the process.
-func TestAChangeDoesNotSearchTheOtherRoutesAgain(t *testing.T) {
+// This test measures allocations instead of time. It must not run in parallel, because the count covers the
+// whole process.
+func TestReviewReusesResultsOfUnchangedRoutes(t *testing.T) {
 	before, _ := compileText(t, routesWithDenies(200))
 	before.RuleWarnings()
 	_, docs := compileText(t, routesWithDenies(201))
+
 	allocations := func(earlier *resource.Configuration) float64 {
 		return testing.AllocsPerRun(1, func() {
 			after, err := before.Recompile(docs, nil)
@@ -121,8 +129,9 @@ func TestAChangeDoesNotSearchTheOtherRoutesAgain(t *testing.T) {
 			}
 		})
 	}
+
 	if saved := (allocations(nil) - allocations(before)) / 200; saved < 50 {
-		t.Errorf("it saves %.0f allocations for each route", saved)
+		t.Errorf("passing the previous configuration saves %.0f allocations per route, want at least 50", saved)
 	}
 }
 

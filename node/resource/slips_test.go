@@ -14,8 +14,8 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// slipMesh has all that the rules of these tests name, but the routes.
-const slipMesh = `
+// baseMeshYAML defines every resource that the rules in these tests refer to, except for the routes.
+const baseMeshYAML = `
 {kind: Settings, name: mesh, issuer: "https://a.example.com", sign_in_host: a.example.com, regions: [eu, us],
   device_url: "https://device.example.com"}
 --- {kind: IdentityProvider, name: okta, oidc: {issuer: "https://okta.example.com", client_id: c}}
@@ -33,8 +33,8 @@ const (
 	signedIn = `identity_providers: [okta], allow: [{authenticated: true}], `
 )
 
-// slipRoutes are the fields of the routes of these tests, by their names.
-var slipRoutes = map[string]string{
+// ruleTestRoutes maps the name of each route in these tests to its YAML fields.
+var ruleTestRoutes = map[string]string{
 	"web":    website + signedIn + `hosts: [web.example.com], sensitivity: 2, tags: {env: prod}, zone: inner`,
 	"admin":  website + signedIn + `hosts: [web.example.com], path: /console`,
 	"prom":   website + signedIn + `hosts: [prom.example.com], path: /prom, upstream_path: /`,
@@ -55,25 +55,29 @@ var slipRoutes = map[string]string{
 		`upstreams: [{url: "postgres://10.0.0.9:5432", region: eu}]`,
 }
 
-// withRule is the mesh with one more rule: an item for the deny of a route, or the conditions of a forbid.
-// A forbid is for a route, for a zone, or without a name for all routes.
+// withRule returns the YAML of the test mesh with one more rule. A rule in braces becomes a deny item, and
+// any other rule becomes the condition of a Cedar forbid. The argument where names the rule's route. For a
+// forbid, it may also name a zone, or be empty to cover all routes.
 func withRule(where, rule string) string {
-	text := slipMesh + twoAuthorities()
-	for name, fields := range slipRoutes {
+	text := baseMeshYAML + twoAuthorities()
+	for name, fields := range ruleTestRoutes {
 		if name == where && strings.HasPrefix(rule, "{") {
 			fields += ", deny: [" + rule + "]"
 		}
 		text += fmt.Sprintf("--- {kind: Route, name: %s, %s}\n", name, fields)
 	}
+
 	if strings.HasPrefix(rule, "{") || rule == "" {
 		return text
 	}
+
 	scope, head := "resource", "principal, action"
-	if slipRoutes[where] != "" {
+	if ruleTestRoutes[where] != "" {
 		scope = fmt.Sprintf("resource == Route::%q", where)
 	} else if where != "" {
 		scope = fmt.Sprintf("resource in Zone::%q", where)
 	}
+
 	if own, conditions, ok := strings.Cut(rule, " => "); ok {
 		head, rule = own, conditions
 	}
@@ -91,13 +95,15 @@ const (
 	refused outcome = "refused"
 )
 
-// applyAfter reviews a text as apply does, in a mesh that has before, which may be nil.
+// applyAfter reviews text as apply does when the stored configuration is before, which may be nil. It
+// returns the new configuration, the outcome, and the error or the warnings.
 func applyAfter(before *resource.Configuration, text string) (*resource.Configuration, outcome, string) {
 	docs, err := resource.Parse("mesh.yaml", []byte(text))
 	var config *resource.Configuration
 	if err == nil {
 		config, err = before.Recompile(docs, nil)
 	}
+
 	var warnings []string
 	if err == nil {
 		warnings, err = config.ReviewChange(resource.Change{
@@ -107,6 +113,7 @@ func applyAfter(before *resource.Configuration, text string) (*resource.Configur
 			},
 		})
 	}
+
 	switch {
 	case err != nil:
 		return config, refused, err.Error()
@@ -116,14 +123,14 @@ func applyAfter(before *resource.Configuration, text string) (*resource.Configur
 	return config, silent, ""
 }
 
-type slip struct {
+type ruleMistake struct {
 	where, rule string
 	want        outcome
 	says        string
 }
 
-// slipsOfFields has slips for each field of a rule.
-var slipsOfFields = map[string][]slip{
+// mistakesByField lists mistaken rules for each field of an allow or deny rule.
+var mistakesByField = map[string][]ruleMistake{
 	"groups": {
 		{"web", `{groups: [okta/eng, corp/temps]}`, warned, `group "corp/temps" matches no request: corp is not ` +
 			`among the route's identity_providers: did you mean "okta/temps"?`},
@@ -206,8 +213,9 @@ var slipsOfFields = map[string][]slip{
 	},
 }
 
-// slipsOfAttributes has slips for each attribute of the Cedar schema, and for its variables and tags.
-var slipsOfAttributes = map[string][]slip{
+// mistakesByAttribute lists mistaken conditions for each attribute of the Cedar schema, and for its
+// variables and tags.
+var mistakesByAttribute = map[string][]ruleMistake{
 	"principal": {
 		{"", `principal has mail`, refused, `principal has no such attribute: did you mean "email"?`},
 		{"", `principal == Group::"okta/eng"`, refused, ""},
@@ -334,46 +342,50 @@ var slipsOfAttributes = map[string][]slip{
 	},
 }
 
-func TestSlipsAreRefusedOrNamed(t *testing.T) {
+func TestRuleMistakesCauseRefusalOrWarning(t *testing.T) {
 	tier.LongWithoutRace(t)
 
 	t.Parallel()
-	for _, table := range []map[string][]slip{slipsOfFields, slipsOfAttributes} {
+	for _, table := range []map[string][]ruleMistake{mistakesByField, mistakesByAttribute} {
 		for name, slips := range table {
 			for _, s := range slips {
 				_, got, said := applyAfter(nil, withRule(s.where, s.rule))
 				if got != s.want || !strings.Contains(said, s.says) || strings.Count(said, "matches no") > 1 {
-					t.Errorf("%s: %s at %q: %s: %s\nwant %s: %s", name, s.rule, s.where, got, said, s.want, s.says)
+					t.Errorf("%s: rule %s at %q: apply result = %s: %s\nwant %s with %q, and \"matches no\" at most once",
+						name, s.rule, s.where, got, said, s.want, s.says)
 				}
 			}
 		}
 	}
 }
 
-func TestEveryFieldAndAttributeHasASlip(t *testing.T) {
+func TestEveryFieldAndAttributeHasMistakeCase(t *testing.T) {
 	t.Parallel()
-	check := func(name, word string, slips []slip) {
-		if !slices.ContainsFunc(slips, func(s slip) bool { return s.want != silent && strings.Contains(s.rule, word) }) {
-			t.Errorf("%s: add a deny or forbid with a slip in it to slips_test.go, and let apply notice it", name)
+	check := func(name, word string, slips []ruleMistake) {
+		if !slices.ContainsFunc(slips, func(s ruleMistake) bool { return s.want != silent && strings.Contains(s.rule, word) }) {
+			t.Errorf("%s has no test case: add a mistaken deny or forbid rule to slips_test.go, and make apply report it",
+				name)
 		}
 	}
+
 	for field := range reflect.TypeFor[policy.Item]().Fields() {
 		if key, _, _ := strings.Cut(field.Tag.Get("yaml"), ","); key != "" {
-			check(key, key+":", slipsOfFields[key])
+			check(key, key+":", mistakesByField[key])
 		}
 	}
+
 	for _, name := range cedartest.Attributes(t) {
-		check(name, strings.Replace(name, " tags", ".hasTag", 1), slipsOfAttributes[name])
-		if dot := strings.LastIndex(name, "."); dot > 0 { // the search must know it, too
+		check(name, strings.Replace(name, " tags", ".hasTag", 1), mistakesByAttribute[name])
+		if dot := strings.LastIndex(name, "."); dot > 0 { // the review's request search must know the attribute too
 			rule := name[:dot] + " has " + name[dot+1:]
 			if _, got, said := applyAfter(nil, withRule("", rule)); got != silent {
-				t.Errorf("%s: %s", rule, said)
+				t.Errorf("condition %s: apply said %q, want no message", rule, said)
 			}
 		}
 	}
 }
 
-func TestSensibleDeniesAreAppliedWithoutAWord(t *testing.T) {
+func TestValidDenyRulesCauseNoWarning(t *testing.T) {
 	t.Parallel()
 	for where, rules := range map[string][]string{
 		"web": {
@@ -382,7 +394,7 @@ func TestSensibleDeniesAreAppliedWithoutAWord(t *testing.T) {
 			`{emails: [Ana@example.com, bob@example.com], ips: [0.0.0.0/0, "::/0", 10.0.0.1, 127.0.0.1]}`,
 			`{domains: [example.com, example.org], hours: [office, weekend], until: "2027-02-01T00:00Z"}`,
 			`{users: [okta/1, okta/2], paths: [/odata/$metadata/, "/v1/things:delete/", /.git/, /100%/, /@me/]}`,
-			`context.http.under.contains("/admin/")`, // it holds in the second form
+			`context.http.under.contains("/admin/")`, // this matches the second form of the path
 			`context.http.under.contains("/api") && context.http.path like "*.pdf"`,
 			`context.http.path like "/.*"`, `context.http.path like "*/.*"`, `context.http.path like "*/.git/*"`,
 			`context.http.path like "*/.env.*"`, `context.http.path like "/files/*.*"`,
@@ -435,7 +447,7 @@ func TestSensibleDeniesAreAppliedWithoutAWord(t *testing.T) {
 	} {
 		for _, rule := range rules {
 			if _, got, said := applyAfter(nil, withRule(where, rule)); got != silent {
-				t.Errorf("%s at %q: %s", rule, where, said)
+				t.Errorf("rule %s at %q: apply said %q, want no message", rule, where, said)
 			}
 		}
 	}

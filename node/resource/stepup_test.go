@@ -10,7 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-func TestStepUps(t *testing.T) {
+func TestStepUpsListOptionsThatGrantAccess(t *testing.T) {
 	t.Parallel()
 	now := time.Date(2027, 1, 4, 12, 0, 0, 0, time.UTC)
 	type edit = func(*identity.Identity)
@@ -24,7 +24,7 @@ func TestStepUps(t *testing.T) {
 	for name, tc := range map[string]struct {
 		allow, deny, forbid string
 		edit                edit
-		want                string // the ways, with spaces between them
+		want                string // the expected step-up options, separated by spaces
 	}{
 		"mfa":             {allow: `{groups: [okta/eng], mfa: 1h}`, want: "mfa"},
 		"acr":             {allow: `{groups: [okta/eng], acr: [phr, phrh]}`, want: "acr=phr,acr=phrh"},
@@ -73,33 +73,37 @@ func TestStepUps(t *testing.T) {
 			if tc.deny != "" {
 				fields += ", deny: [" + tc.deny + "]"
 			}
-			text := slipMesh + twoAuthorities() + deviceRoute(fields) +
+			text := baseMeshYAML + twoAuthorities() + deviceRoute(fields) +
 				"--- {kind: IdentityProvider, name: hub, preset: github, oidc: {client_id: c, client_secret: {secret: s}}}\n"
 			if tc.forbid != "" {
 				text += `--- {kind: Policy, name: p, cedar: '@id("f") forbid (principal, action, resource) ` + tc.forbid + ";'}"
 			}
+
 			config, got, said := applyAfter(nil, text)
 			if got == refused {
-				t.Fatal(said)
+				t.Fatalf("apply refused the configuration: %s", said)
 			}
+
 			who := identity.Identity{Subject: "okta/ana", Groups: []string{"okta/eng"}, AMR: []string{"mfa"},
 				AuthTime: now.Add(-2 * time.Hour)}
 			if tc.edit != nil {
 				tc.edit(&who)
 			}
+
 			allowed := func(who identity.Identity) bool {
 				return config.Policy.Decide(&policy.Request{Principal: who, Route: "app", Method: "GET", Path: "/",
 					Host: "app.example.com", SourceIP: netip.MustParseAddr("192.0.2.1"), Region: "eu", Now: now}).Allow
 			}
 			if allowed(who) {
-				t.Fatal("the user needs no step-up")
+				t.Fatal("the user is allowed without a step-up, so the case tests nothing")
 			}
+
 			var ways []string
 			for _, way := range config.StepUps(config.Route("app"), who, now, allowed) {
 				ways = append(ways, way.String())
 			}
 			if got := strings.Join(ways, " "); got != tc.want {
-				t.Errorf("the ways are %q, want %q", got, tc.want)
+				t.Errorf("StepUps = %q, want %q", got, tc.want)
 			}
 		})
 	}

@@ -19,8 +19,8 @@ const temporaryYAML = `
  allow: [{groups: [temporary/root]}]}
 `
 
-// applied checks a file as apply does.
-func applied(yaml string) (c *resource.Configuration, warnings []string, err error) {
+// compileAndReview parses, compiles and reviews a file, as apply does.
+func compileAndReview(yaml string) (c *resource.Configuration, warnings []string, err error) {
 	docs, err := resource.Parse("mesh.yaml", []byte(yaml))
 	if err != nil {
 		return nil, nil, err
@@ -32,7 +32,7 @@ func applied(yaml string) (c *resource.Configuration, warnings []string, err err
 	return c, warnings, err
 }
 
-func TestWhatATemporaryGroupOpens(t *testing.T) {
+func TestOpensDescribesRightsOfTemporaryGroup(t *testing.T) {
 	t.Parallel()
 	const (
 		root = "groups: [temporary/root]"
@@ -40,6 +40,7 @@ func TestWhatATemporaryGroupOpens(t *testing.T) {
 		pg   = `upstreams: [{url: "postgres://10.0.0.1:5432"}], postgres: {accounts: {owner: a, reader: b, report: c}}, `
 		rbac = "The verbs and namespaces that the cluster's RBAC grants to iapmesh:temporary/root"
 	)
+
 	for _, c := range []struct{ route, cedar, want string }{
 		{web + "allow: [{groups: [okta/eng]}]", "", ""},
 		{web + "allow: [{groups: [okta/eng], methods: read}, {" + root + "}]", "", "All methods and paths"},
@@ -59,21 +60,23 @@ func TestWhatATemporaryGroupOpens(t *testing.T) {
 		if c.cedar != "" {
 			yaml += "\n---\n{kind: Policy, name: p, cedar: '" + c.cedar + "'}"
 		}
-		config, _, err := applied(yaml)
+
+		config, _, err := compileAndReview(yaml)
 		if config == nil {
-			t.Fatalf("%s: %v", c.route, err)
+			t.Fatalf("compile the route %s: %v", c.route, err)
 		}
+
 		var got []string
-		for _, opened := range config.Opens("root")[1:] { // the first is app
+		for _, opened := range config.Opens("root")[1:] { // skip the route app from temporaryYAML
 			got = append(got, opened.Rights...)
 		}
 		if strings.Join(got, "; ") != c.want {
-			t.Errorf("%s: %q, want %q", c.route, got, c.want)
+			t.Errorf("%s: rights from Opens = %q, want %q", c.route, got, c.want)
 		}
 	}
 }
 
-func TestWhatApplyRefusesOfTemporaryGroups(t *testing.T) {
+func TestTemporaryGroupValidation(t *testing.T) {
 	t.Parallel()
 	const approvers, permanent = "approvers: [okta/leads]", "could extend their own access"
 	for _, tc := range [][3]string{
@@ -104,50 +107,55 @@ func TestWhatApplyRefusesOfTemporaryGroups(t *testing.T) {
 		{"---", "---\n{kind: IdentityProvider, name: temporary, oidc: {issuer: \"https://t.example.com\", client_id: x}}\n---",
 			"could put users into this group"},
 	} {
-		_, warnings, err := applied(strings.Replace(temporaryYAML, tc[0], tc[1], 1))
+		_, warnings, err := compileAndReview(strings.Replace(temporaryYAML, tc[0], tc[1], 1))
 		if tc[2] == "" && (err != nil || len(warnings) > 0) || tc[2] != "" && (err == nil || !strings.Contains(err.Error(), tc[2])) {
-			t.Errorf("%s: %v and %q, want %q", tc[1], err, warnings, tc[2])
+			t.Errorf("%s: got error %v and warnings %q, want the error %q (empty means neither)", tc[1], err, warnings, tc[2])
 		}
 	}
 }
 
-func TestApplyWarnsOfApproversWithoutASecondFactor(t *testing.T) {
+func TestApplyWarnsAboutApproversWithoutMFA(t *testing.T) {
 	t.Parallel()
 	yaml := strings.Replace(temporaryYAML, "[okta/leads]", "[okta/leads, github/acme]", 1) +
 		"---\n{kind: IdentityProvider, name: github, preset: github, oidc: {client_id: c, client_secret: {secret: s}}}"
-	if _, warnings, err := applied(yaml); err != nil || len(warnings) > 0 {
-		t.Errorf("without approver_mfa: %v, %q", err, warnings)
+	if _, warnings, err := compileAndReview(yaml); err != nil || len(warnings) > 0 {
+		t.Errorf("without approver_mfa: got error %v and warnings %q, want neither", err, warnings)
 	}
-	_, warnings, err := applied(strings.Replace(yaml, "max: 4h", "max: 4h, approver_mfa: 10m", 1))
+
+	_, warnings, err := compileAndReview(strings.Replace(yaml, "max: 4h", "max: 4h, approver_mfa: 10m", 1))
 	if err != nil || len(warnings) != 1 || !strings.Contains(warnings[0], "nobody in github/acme can approve") {
-		t.Errorf("%v, %q", err, warnings)
+		t.Errorf("with approver_mfa: got error %v and warnings %q, want one warning that github/acme cannot approve",
+			err, warnings)
 	}
 }
 
-// Release 0.2 allows an identity provider of this name.
+// Release 0.2 allows an identity provider named "temporary", so such a configuration must stay valid.
 func TestAProviderNamedTemporaryStillWorks(t *testing.T) {
 	t.Parallel()
 	documents := strings.Split(strings.ReplaceAll(temporaryYAML, "okta", "temporary"), "---")
-	if _, warnings, err := applied(documents[0] + "---" + documents[1] + "---" + documents[3]); err != nil || len(warnings) > 0 {
-		t.Errorf("%v, %q", err, warnings)
+	if _, warnings, err := compileAndReview(documents[0] + "---" + documents[1] + "---" + documents[3]); err != nil || len(warnings) > 0 {
+		t.Errorf("got error %v and warnings %q, want neither", err, warnings)
 	}
 }
 
-func TestNobodyCanClaimATemporaryGroup(t *testing.T) {
+func TestProvidersAndServicesCannotClaimTemporaryGroup(t *testing.T) {
 	t.Parallel()
-	c, _, err := applied(temporaryYAML + "---\n{kind: Service, name: ci, groups: [root]}")
+	c, _, err := compileAndReview(temporaryYAML + "---\n{kind: Service, name: ci, groups: [root]}")
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if (identity.Identity{Subject: "okta/ana", Groups: []string{"temporary/root"}}).Validate() == nil {
-		t.Error("a provider or a token can name the group")
+		t.Error("Validate accepted a provider's identity with the group temporary/root, want an error")
 	}
+
 	service := identity.Service("ci", []string{"temporary/root"})
 	if len(c.Policy.Matched("app", service.Groups)) > 0 || c.MayAsk(&service, "root") {
-		t.Errorf("a service is in %q", service.Groups)
+		t.Errorf("a service with the groups %q matches or may request the temporary group, want neither", service.Groups)
 	}
-	// A session of a user with many groups keeps only those that are named.
+
+	// The session of a user with many groups keeps only the groups that the policy names.
 	if !c.Policy.Names("okta/eng") || !c.Policy.Names("okta/leads") {
-		t.Error("sessions may leave out the requesters or the approvers")
+		t.Error("the policy does not name okta/eng and okta/leads, so sessions could drop the requesters' or approvers' group")
 	}
 }

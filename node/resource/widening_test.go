@@ -32,11 +32,11 @@ func configurationOf(t *testing.T, text string) *resource.Configuration {
 func wantWarning(t *testing.T, warnings []string, want string) {
 	t.Helper()
 	if got := strings.Join(warnings, "\n"); !strings.Contains(got, want) || want == "" && got != "" {
-		t.Errorf("warnings %q, want %q", warnings, want)
+		t.Errorf("warnings = %q, want %q", warnings, want)
 	}
 }
 
-func TestAChangeSaysWhereItWidensAccess(t *testing.T) {
+func TestWideningsReportChangesThatWidenAccess(t *testing.T) {
 	t.Parallel()
 	const (
 		all     = "(principal, action, resource)"
@@ -48,6 +48,7 @@ func TestAChangeSaysWhereItWidensAccess(t *testing.T) {
 	private, public := appRoute("allow: [{authenticated: true}]"), appRoute("allow: [{anyone: true}]")
 	permit := func(rest string) string { return cedarPolicy("p", "permit "+rest) }
 	noAnonymous := cedarPolicy("f", "forbid (principal is Anonymous, action, resource)")
+
 	for name, c := range map[string]struct{ before, after, want string }{
 		"a new route":         {"", public, becomes + ": it allows requests from anyone, without a sign-in (by app#0)"},
 		"anyone":              {private, public, becomes},
@@ -99,7 +100,7 @@ func TestAChangeSaysWhereItWidensAccess(t *testing.T) {
 	}
 }
 
-func TestAPolicyThatTheFilesLackIsNamedIfItOpensTheirRoute(t *testing.T) {
+func TestMissingPoliciesReportsPolicyThatOpensAppliedRoute(t *testing.T) {
 	t.Parallel()
 	const other = "---\nkind: Route\nname: other\nhosts: [other.example.com]\nanswer: {status: 200}\n"
 	for cedar, named := range map[string]bool{
@@ -119,7 +120,7 @@ func TestAPolicyThatTheFilesLackIsNamedIfItOpensTheirRoute(t *testing.T) {
 	}
 }
 
-func TestALoginWithoutASignInIsWarnedOf(t *testing.T) {
+func TestAnonymousGatewayLoginCausesWarning(t *testing.T) {
 	t.Parallel()
 	for scheme, fields := range map[string]string{
 		"ssh": "host_key: 'ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIHW7pQ0m2Yc1r8kK3dVf6sLx9TgB4nZe5uJaXo0iNhRw'}]\n" +
@@ -140,6 +141,7 @@ func TestALoginWithoutASignInIsWarnedOf(t *testing.T) {
 			for _, w := range c.RuleWarnings() {
 				status = append(status, w.String())
 			}
+
 			wantWarning(t, status, want)
 			wantWarning(t, c.Warnings(), want)
 		}

@@ -19,35 +19,39 @@ import (
 
 func oneOf[T any](r *rand.Rand, of ...T) T { return of[r.IntN(len(of))] }
 
-func TestLayoutDoesNotChangeWhatIsRead(t *testing.T) {
+func TestYAMLLayoutDoesNotAffectParsedDocuments(t *testing.T) {
 	tier.LongWithoutRace(t)
 
 	t.Parallel()
-	// A comment may stand between any two of a document's pieces.
+	// Each document is split into pieces, and a comment may appear between any two of them.
 	documents := [][]string{
 		{"kind: Route", "name: r", "hosts:", "- a.example.com", "upstreams: [", "  {url: 'http://a'}]", "deny:",
 			"  - groups: [okta/x]", "    methods: read"},
 		{"kind: Policy", "name: p", "cedar: |\n  // ---\n\n  forbid (principal, action, resource);"},
 		{`{"kind": "Zone",`, ` "name": "z"}`},
 	}
+
 	read := func(text string) (all []string) {
 		docs, err := resource.Parse("m.yaml", []byte(text))
 		if err != nil {
-			t.Fatalf("%q: %v", text, err)
+			t.Fatalf("Parse(%q): %v", text, err)
 		}
 		for _, d := range docs {
 			all = append(all, string(d.JSON))
 		}
 		return all
 	}
+
 	var want []string
 	for _, pieces := range documents {
 		want = append(want, read(strings.Join(pieces, "\n")+"\n")...)
 	}
+
 	comments := []string{"", "#", "# kind: Zone", "# ---", "# [[{ it's \"", "# *a &b !c", "# a\u2028zone: z",
 		"# a\u0085zone: z", "#\u00a0é", "# " + strings.Repeat("[", 70)}
 	separators := []string{"---", "--- ", "--- # next", "---\n---", "...\n---", "...", "---\n# kind: Zone\n---",
 		"---\nnull\n---", "...\n%YAML 1.2\n---", "\uFEFF---", "---\t"}
+
 	for seed := range uint64(500) {
 		r := rand.New(rand.NewPCG(seed, 0))
 		var lines []string
@@ -64,15 +68,16 @@ func TestLayoutDoesNotChangeWhatIsRead(t *testing.T) {
 			}
 			lines = append(lines, comments[order])
 		}
+
 		text := oneOf(r, "", "\uFEFF") + strings.Join(lines, "\n") + oneOf(r, "", "\n", "\n---", "\n...\n")
 		text = strings.ReplaceAll(text, "\n", oneOf(r, "\n", "\r\n", "\r"))
 		if got := read(text); !slices.Equal(got, want) {
-			t.Fatalf("seed %d: %q reads as %q", seed, text, got)
+			t.Fatalf("seed %d: %q parsed as %q, want %q", seed, text, got, want)
 		}
 	}
 }
 
-func TestMessagesNameTheCause(t *testing.T) {
+func TestYAMLSyntaxErrorsGivePositionAndCause(t *testing.T) {
 	t.Parallel()
 	const zone = "kind: Zone\nname: a\n---\n---\nkind: Zone\n"
 	for text, want := range map[string]string{
@@ -97,21 +102,21 @@ func TestMessagesNameTheCause(t *testing.T) {
 	} {
 		_, err := resource.Parse("m.yaml", []byte(zone+text))
 		if err == nil || !strings.Contains(err.Error(), want) {
-			t.Errorf("%q: %v, want %q", text, err, want)
+			t.Errorf("Parse(%q): got error %v, want one that contains %q", text, err, want)
 		}
 	}
 }
 
-func TestABOMInAPastedTextIsNamed(t *testing.T) {
+func TestByteOrderMarkInValueIsReported(t *testing.T) {
 	t.Parallel()
 	_, err := resource.Parse("f", []byte("kind: Service\nname: ci\ntokens:\n- issuer: https://a\n"+
 		"  claims: {sub: a}\n  keys: |\n    \uFEFF{\"keys\": []}\n"))
 	if err == nil || !strings.Contains(err.Error(), "f:7:5: U+FEFF is a byte order mark") {
-		t.Error(err)
+		t.Errorf("Parse: got error %v, want it to report the byte order mark at f:7:5", err)
 	}
 }
 
-func TestBasesOfAFileFromWindows(t *testing.T) {
+func TestBasesAcceptsBOMAndCRLF(t *testing.T) {
 	t.Parallel()
 	data := []byte("\uFEFF" + resource.BasePrefix + strings.Repeat("ab", 32) + "\r\nkind: Zone\r\nname: z\r\n")
 	docs, err := resource.Parse("m.yaml", data)
@@ -119,11 +124,11 @@ func TestBasesOfAFileFromWindows(t *testing.T) {
 		t.Fatal(err)
 	}
 	if bases, err := resource.Bases("m.yaml", data, docs); len(bases["Zone/z"]) != 32 {
-		t.Errorf("%x, %v: want the base of Zone/z", bases, err)
+		t.Errorf("Bases = %x, error %v; want the 32-byte base of Zone/z", bases, err)
 	}
 }
 
-// It is not parallel, because it counts the allocations of the process.
+// This test must not run in parallel, because it counts the allocations of the whole process.
 func TestParseAllocatesLinearly(t *testing.T) {
 	tier.LongWithoutRace(t)
 
@@ -135,17 +140,21 @@ func TestParseAllocatesLinearly(t *testing.T) {
 		runtime.ReadMemStats(&after)
 		return after.TotalAlloc - before.TotalAlloc, err
 	}
+
 	for name, shape := range largeFiles() {
 		small, _ := allocated(shape(600))
 		if large, _ := allocated(shape(4800)); large > 16*small {
-			t.Errorf("%s: %d bytes, and %d for 8 times the input", name, small, large)
+			t.Errorf("%s: Parse allocated %d bytes, and %d for 8 times the input; want at most 16 times as much",
+				name, small, large)
 		}
 	}
+
 	list := strings.Repeat("a,", 500_000) + "a]\n"
 	for _, text := range []string{"parents: [" + list, "parents: ['a\n#'," + list} {
 		n, err := allocated(text)
 		if err == nil || !strings.Contains(err.Error(), "m.yaml:1: the document is too large") || n > 3*uint64(len(text)) {
-			t.Errorf("%.200v after %d bytes: want a refusal before the document is parsed", err, n)
+			t.Errorf("oversized document: got error %.200v after allocating %d bytes, want it refused before it is parsed",
+				err, n)
 		}
 	}
 }
@@ -160,6 +169,7 @@ func largeFiles() map[string]func(n int) string {
 			return text.String()
 		}
 	}
+
 	return map[string]func(int) string{
 		"list":         repeat("kind: Zone\nname: z\nparents:\n", "- z%d\n"),
 		"keys":         repeat("kind: Route\nname: z\ntags:\n", "  k%d: v\n"),
@@ -184,7 +194,7 @@ func BenchmarkParseLargeFiles(b *testing.B) {
 	}
 }
 
-// randomValue fills all fields with what is hard to write as YAML.
+// randomValue fills every field of v with random values that are hard to write as YAML.
 func randomValue(r *rand.Rand, v reflect.Value) {
 	switch {
 	case v.Type() == reflect.TypeFor[time.Time]():
@@ -226,8 +236,8 @@ func randomValue(r *rand.Rand, v reflect.Value) {
 	}
 }
 
-// The values here are not valid, so that they can be anything in every field.
-func TestEveryFieldSurvivesYAML(t *testing.T) {
+// The values are not validated, so that every field can be tested with arbitrary content.
+func TestEveryFieldRoundTripsThroughYAML(t *testing.T) {
 	tier.LongWithoutRace(t)
 
 	t.Parallel()
@@ -236,25 +246,27 @@ func TestEveryFieldSurvivesYAML(t *testing.T) {
 			spec, _ := resource.NewSpec(kind)
 			back, _ := resource.NewSpec(kind)
 			randomValue(rand.New(rand.NewPCG(seed, 0)), reflect.ValueOf(spec).Elem())
+
 			want, _ := json.Marshal(spec)
 			text, err := strictyaml.FromJSON(want)
 			if err != nil {
 				t.Fatal(err)
 			}
-			for _, text := range [][]byte{text, want} { // Terraform gives JSON
+
+			for _, text := range [][]byte{text, want} { // Terraform sends JSON
 				docs, err := strictyaml.Parse("f", text, resource.MaxFile)
 				if err == nil {
 					err = docs[0].Decode(back)
 				}
 				if got, _ := json.Marshal(back); err != nil || !bytes.Equal(got, want) {
-					t.Fatalf("%s, seed %d: %v\n%s", kind, seed, err, text)
+					t.Fatalf("%s, seed %d: the value changed in the round trip (error %v); text:\n%s", kind, seed, err, text)
 				}
 			}
 		}
 	}
 }
 
-func TestApplyReadsWhatGetWrites(t *testing.T) {
+func TestGetOutputRoundTripsThroughApply(t *testing.T) {
 	tier.LongWithoutRace(t)
 
 	t.Parallel()
@@ -269,17 +281,19 @@ func TestApplyReadsWhatGetWrites(t *testing.T) {
 --- {kind: Zone, name: z}
 `+authority("laptops", deviceCA(1))))
 	if err != nil || len(docs) != len(resource.Kinds()) {
-		t.Fatalf("%d documents, want one of each kind: %v", len(docs), err)
+		t.Fatalf("Parse returned %d documents and error %v, want one document of each kind", len(docs), err)
 	}
+
 	r := rand.New(rand.NewPCG(1, 0))
 	for _, stored := range docs {
 		for range 300 {
 			text, _ := strictyaml.FromJSON(stored.JSON)
 			back, err := resource.Parse("m.yaml", text)
 			if err != nil || back[0].Hash != stored.Hash {
-				t.Fatalf("%s: %v\n%s", stored.JSON, err, text)
+				t.Fatalf("%s changed in the round trip through YAML (error %v); text:\n%s", stored.JSON, err, text)
 			}
-			// One field changes. The change stays if the mesh would store it.
+
+			// Change one random field, and keep the change if the mesh would store the result.
 			spec := reflect.ValueOf(back[0].Spec).Elem()
 			switch field := spec.Field(r.IntN(spec.NumField())); {
 			case !field.CanSet():
@@ -290,6 +304,7 @@ func TestApplyReadsWhatGetWrites(t *testing.T) {
 			default:
 				randomValue(r, field)
 			}
+
 			body, _ := json.Marshal(back[0].Spec)
 			if next, err := resource.FromJSON(stored.Ref(), body, "api"); err == nil && next.Check() == nil {
 				stored = next
@@ -298,11 +313,12 @@ func TestApplyReadsWhatGetWrites(t *testing.T) {
 	}
 }
 
-func TestSurrogatePairsOfJSON(t *testing.T) {
+func TestSurrogatePairsAreDecodedOnlyInDoubleQuotes(t *testing.T) {
 	t.Parallel()
 	const pair = `\ud83d\udd11`
 	docs, err := strictyaml.Parse("f", []byte(`{a: "`+pair+`", b: '`+pair+`'}`), 100)
 	if err != nil || docs[0].Text("a") != "🔑" || docs[0].Text("b") != pair {
-		t.Fatalf("%v, %v", docs, err)
+		t.Fatalf("Parse = %v, error %v; want the surrogate pair decoded in double quotes and kept in single quotes",
+			docs, err)
 	}
 }

@@ -32,40 +32,41 @@ const (
 	grace  = time.Hour
 )
 
-// testMesh is a mesh whose leader decides by the rules, without a network; its rotator is real.
+// testMesh runs a real rotator against a fake leader and a fake secret store. The leader applies the
+// keyring's rules in memory, without a network.
 type testMesh struct {
-	clock   *clock.Clock            // nil: one that begins with the rotator
-	failing func() []rotate.Failure // of the rotator that was started last
+	clock   *clock.Clock            // if nil, the rotator starts its own clock
+	failing func() []rotate.Failure // returns the failures of the most recently started rotator
 	t       *testing.T
 	dir     string
 	sealer  *seal.Sealer
 	node    keyring.Node
-	log     logged
+	log     logBuffer
 	metrics *prometheus.Registry
 
-	mu      sync.Mutex
-	keys    *keyring.Snapshot // guarded by mu; replaced, never changed
-	changed chan struct{}     // guarded by mu
-	fail    map[string]error  // by step; guarded by mu
-	behind  bool              // the view shows nothing new; guarded by mu
-	next    *keyring.Snapshot // what the leader has; guarded by mu
+	mu        sync.Mutex
+	keys      *keyring.Snapshot // guarded by mu; replaced, never changed
+	changed   chan struct{}     // guarded by mu
+	fail      map[string]error  // the error to inject, by step; guarded by mu
+	viewLags  bool              // if set, commits do not reach the rotator's view; guarded by mu
+	committed *keyring.Snapshot // the leader's state; guarded by mu
 
-	kept []string // by the secret store, newest last; guarded by mu
+	storedSecrets []string // the secrets in the secret store, newest last; guarded by mu
 }
 
-// logged is what was logged.
-type logged struct {
+// logBuffer collects log output, and is safe for concurrent use.
+type logBuffer struct {
 	mu   sync.Mutex
 	text bytes.Buffer // guarded by mu
 }
 
-func (l *logged) Write(p []byte) (int, error) {
+func (l *logBuffer) Write(p []byte) (int, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.text.Write(p)
 }
 
-func (l *logged) String() string {
+func (l *logBuffer) String() string {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.text.String()
@@ -78,11 +79,14 @@ func newTestMesh(t *testing.T) *testMesh {
 	var err error
 	mesh.sealer, err = seal.Create(t.Context(), mesh.dir, []string{seal.KeyFileURL(filepath.Join(mesh.dir, "seal.key"))})
 	must.Do(t, err)
+
 	authority, _, err := keyring.NewAuthority(nil, time.Now(), "mesh.test")
 	must.Do(t, err)
 	authority.State = keyring.AuthorityActive
+
 	public, _, _ := ed25519.GenerateKey(nil)
 	mesh.node = keyring.Node{ID: keyring.NodeID(public), Name: "rotator", State: keyring.NodeActive}
+
 	first, err := keyring.GenerateKey(keyring.Pin(authority.Certificate), nil)
 	must.Do(t, err)
 	k, err := keyring.IssueKey(keyring.KeyRequest{PublicKey: first.PublicKey(), Name: "edge",
@@ -90,41 +94,42 @@ func newTestMesh(t *testing.T) *testMesh {
 	must.Do(t, err)
 	k, err = keyring.ScheduleKey(k, keyring.Schedule{Every: period, Grace: grace, Rotator: mesh.node.ID}, &mesh.node)
 	must.Do(t, err)
+
 	mesh.keys = &keyring.Snapshot{Contents: keyring.Contents{
 		Keys:        map[string]*keyring.Key{k.ID: &k},
 		Authorities: map[string]*keyring.Authority{authority.Serial: &authority},
 	}}
-	mesh.next = mesh.keys
+	mesh.committed = mesh.keys
 	return mesh
 }
 
-// put is a commit.
+// put commits keys on the leader, and updates the rotator's view unless it lags. The caller must hold mu.
 func (mesh *testMesh) put(keys ...*keyring.Key) {
-	next := *mesh.next
+	next := *mesh.committed
 	next.Keys = maps.Clone(next.Keys)
 	for _, k := range keys {
 		if k != nil {
 			next.Keys[k.ID] = k
 		}
 	}
-	mesh.next = &next
-	if !mesh.behind {
-		mesh.show()
+	mesh.committed = &next
+	if !mesh.viewLags {
+		mesh.publishView()
 	}
 }
 
-func (mesh *testMesh) show() {
-	mesh.keys = mesh.next
+func (mesh *testMesh) publishView() {
+	mesh.keys = mesh.committed
 	close(mesh.changed)
 	mesh.changed = make(chan struct{})
 }
 
-// change is what an operator does to the key that is in use.
+// change applies f to the current key and commits the result, as an operator's command would.
 func (mesh *testMesh) change(f func(k keyring.Key) (keyring.Key, error)) {
 	mesh.t.Helper()
 	mesh.mu.Lock()
 	defer mesh.mu.Unlock()
-	k, err := mesh.next.FindKey("edge")
+	k, err := mesh.committed.FindKey("edge")
 	must.Do(mesh.t, err)
 	after, err := f(*k)
 	must.Do(mesh.t, err)
@@ -140,7 +145,7 @@ func (mesh *testMesh) setFail(step string, err error) {
 func (mesh *testMesh) current() keyring.Key {
 	mesh.mu.Lock()
 	defer mesh.mu.Unlock()
-	k, err := mesh.next.FindKey("edge")
+	k, err := mesh.committed.FindKey("edge")
 	must.Do(mesh.t, err)
 	return *k
 }
@@ -148,7 +153,7 @@ func (mesh *testMesh) current() keyring.Key {
 func (mesh *testMesh) proposals() (open, revoked int) {
 	mesh.mu.Lock()
 	defer mesh.mu.Unlock()
-	for _, k := range mesh.next.Keys {
+	for _, k := range mesh.committed.Keys {
 		switch {
 		case k.Proposed():
 			open++
@@ -159,57 +164,61 @@ func (mesh *testMesh) proposals() (open, revoked int) {
 	return open, revoked
 }
 
-// ProposeSuccessor is the leader's.
+// ProposeSuccessor implements the leader's side of the proposal step.
 func (mesh *testMesh) ProposeSuccessor(_ context.Context, key string, public ed25519.PublicKey) error {
 	mesh.mu.Lock()
 	defer mesh.mu.Unlock()
 	if err := mesh.fail["propose"]; err != nil {
 		return err
 	}
-	next, replaced, err := keyring.ProposeSuccessor(*mesh.next.Keys[key],
-		keyring.ProposalRequest{SuccessorPublicKey: public, By: mesh.node, Open: mesh.next.OpenProposal(key),
+
+	next, replaced, err := keyring.ProposeSuccessor(*mesh.committed.Keys[key],
+		keyring.ProposalRequest{SuccessorPublicKey: public, By: mesh.node, Open: mesh.committed.OpenProposal(key),
 			Now: time.Now()})
 	if err != nil {
 		return err
 	}
+
 	mesh.put(&next, replaced)
 	return mesh.fail["propose: lost answer"]
 }
 
-// CompleteRotation is the leader's.
+// CompleteRotation implements the leader's side of the completion step.
 func (mesh *testMesh) CompleteRotation(_ context.Context, key, successor string) error {
 	mesh.mu.Lock()
 	defer mesh.mu.Unlock()
 	if err := mesh.fail["complete"]; err != nil {
 		return err
 	}
-	before, after, err := keyring.CompleteRotation(*mesh.next.Keys[key], *mesh.next.Keys[successor],
+
+	before, after, err := keyring.CompleteRotation(*mesh.committed.Keys[key], *mesh.committed.Keys[successor],
 		keyring.CompletionRequest{By: mesh.node, Now: time.Now()})
 	if err != nil {
 		return err
 	}
+
 	mesh.put(&before, &after)
 	return mesh.fail["complete: lost answer"]
 }
 
-// Put is the secret store's.
+// Put implements the secret store.
 func (mesh *testMesh) Put(_ context.Context, secret keyring.ProvisioningSecret) error {
 	mesh.mu.Lock()
 	defer mesh.mu.Unlock()
 	if err := mesh.fail["store"]; err != nil {
 		return err
 	}
-	mesh.kept = append(mesh.kept, secret.String())
+	mesh.storedSecrets = append(mesh.storedSecrets, secret.String())
 	return mesh.fail["store: lost answer"]
 }
 
 func (mesh *testMesh) stored() []string {
 	mesh.mu.Lock()
 	defer mesh.mu.Unlock()
-	return slices.Clone(mesh.kept)
+	return slices.Clone(mesh.storedSecrets)
 }
 
-// start runs the rotator until stop.
+// start runs a rotator until the returned function is called.
 func (mesh *testMesh) start() (stop func()) {
 	mesh.t.Helper()
 	var registry prometheus.Registerer
@@ -217,6 +226,7 @@ func (mesh *testMesh) start() (stop func()) {
 		registry = mesh.metrics
 		mesh.metrics = nil
 	}
+
 	r, err := rotate.New(rotate.Config{
 		Node: mesh.node.ID, Jobs: []rotate.Job{{Key: "edge", Kind: secretstore.KindFile, SecretStore: mesh}}, Leader: mesh,
 		Sealer: mesh.sealer, Dir: filepath.Join(mesh.dir, "rotate"),
@@ -227,6 +237,7 @@ func (mesh *testMesh) start() (stop func()) {
 	})
 	must.Do(mesh.t, err)
 	mesh.failing = r.Failing
+
 	ctx, cancel := context.WithCancel(mesh.t.Context())
 	ended := make(chan error, 1)
 	go func() { ended <- r.Run(ctx) }()
@@ -236,24 +247,26 @@ func (mesh *testMesh) start() (stop func()) {
 	}
 }
 
-// onDisk are the names of the secrets that wait on disk; none of them may be readable there.
+// onDisk returns the file names of the pending secrets on disk, and checks that each file is sealed.
 func (mesh *testMesh) onDisk() []string {
 	mesh.t.Helper()
 	entries, err := os.ReadDir(filepath.Join(mesh.dir, "rotate"))
 	must.Do(mesh.t, err)
+
 	var names []string
 	for _, e := range entries {
 		data, err := os.ReadFile(filepath.Join(mesh.dir, "rotate", e.Name()))
 		must.Do(mesh.t, err)
-		mesh.closed(e.Name(), data)
+		mesh.checkSealed(e.Name(), data)
 		names = append(names, e.Name())
 	}
 	return names
 }
 
-// closed checks that what waits on disk is a secret for whoever has the seal, and for nobody else: not in its
-// written form, not in that of the key itself, and not by another seal.
-func (mesh *testMesh) closed(name string, data []byte) {
+// checkSealed checks that data holds a secret that only the node's sealer can open. Neither the encoded
+// secret nor its key material may appear in plaintext, and opening must fail with another sealer or another
+// context.
+func (mesh *testMesh) checkSealed(name string, data []byte) {
 	mesh.t.Helper()
 	context := []byte("iapmesh/rotate/v1/" + mesh.node.ID + "/" + strings.TrimSuffix(name, ".sealed"))
 	opened, err := mesh.sealer.Open(data, context)
@@ -262,6 +275,7 @@ func (mesh *testMesh) closed(name string, data []byte) {
 	must.Do(mesh.t, json.Unmarshal(opened, &e))
 	secret, err := keyring.ParseSecret(e.Secret)
 	must.Do(mesh.t, err)
+
 	seed := secret.PrivateKey().Seed()
 	for what, bytesOf := range map[string][]byte{
 		"the prefix": []byte("iapk_"), "the body": []byte(e.Secret[len("iapk_")+17:]), "the seed": seed,
@@ -270,44 +284,50 @@ func (mesh *testMesh) closed(name string, data []byte) {
 		"the public half":    secret.PublicKey(),
 	} {
 		if bytes.Contains(data, bytesOf) {
-			mesh.t.Errorf("%s holds %s of a secret in the clear", name, what)
+			mesh.t.Errorf("%s contains %s of the secret in plaintext", name, what)
 		}
 	}
+
 	own := mesh.t.TempDir()
-	thief, err := seal.Create(mesh.t.Context(), own, []string{seal.KeyFileURL(filepath.Join(own, "seal.key"))})
+	otherSealer, err := seal.Create(mesh.t.Context(), own, []string{seal.KeyFileURL(filepath.Join(own, "seal.key"))})
 	must.Do(mesh.t, err)
-	if _, err := thief.Open(data, context); err == nil {
-		mesh.t.Errorf("%s opens by another seal", name)
+	if _, err := otherSealer.Open(data, context); err == nil {
+		mesh.t.Errorf("%s can be opened with another sealer, want an error", name)
 	}
 	if _, err := mesh.sealer.Open(data, []byte("iapmesh/rotate/v1/"+mesh.node.ID+"/")); err == nil {
-		mesh.t.Errorf("%s opens as another key's", name)
+		mesh.t.Errorf("%s can be opened without its key ID in the context, want an error", name)
 	}
 }
 
-// rotated checks that first was succeeded by the one key that the secret store holds, and that nothing is
-// left over.
-func (mesh *testMesh) rotated(first keyring.Key) {
+// checkRotated checks that first was succeeded by the key that the secret store received last, and that no
+// proposal, file or logged secret is left over.
+func (mesh *testMesh) checkRotated(first keyring.Key) {
 	mesh.t.Helper()
 	mesh.mu.Lock()
-	before := *mesh.next.Keys[first.ID]
+	before := *mesh.committed.Keys[first.ID]
 	mesh.mu.Unlock()
+
 	after, kept := mesh.current(), mesh.stored()
 	if before.State != keyring.KeyRetiring || before.Successor != after.ID || after.State != keyring.KeyActive {
-		mesh.t.Fatalf("%s is %s, its successor %s is %s", before.ID, before.State, after.ID, after.State)
+		mesh.t.Fatalf("old key %s is %s and current key %s is %s; want the old key retiring, with the active key as its successor",
+			before.ID, before.State, after.ID, after.State)
 	}
+
 	secret, err := keyring.ParseSecret(kept[len(kept)-1])
 	if err != nil || secret.ID() != after.ID {
-		mesh.t.Errorf("the secret store has %s (%v), the mesh %s", secret.ID(), err, after.ID)
+		mesh.t.Errorf("the secret store has key %s (parse error %v), want the active key %s", secret.ID(), err, after.ID)
 	}
+
 	if open, _ := mesh.proposals(); open != 0 {
-		mesh.t.Errorf("%d proposals are open", open)
+		mesh.t.Errorf("open proposals after the rotation = %d, want 0", open)
 	}
 	if left := mesh.onDisk(); len(left) != 0 {
-		mesh.t.Errorf("left on disk: %v", left)
+		mesh.t.Errorf("files on disk after the rotation = %v, want none", left)
 	}
+
 	for _, s := range kept {
 		if _, body, _ := strings.Cut(strings.TrimPrefix(s, "iapk_"), "_"); strings.Contains(mesh.log.String(), body) {
-			mesh.t.Error("the log holds a secret")
+			mesh.t.Error("the log contains a provisioning secret")
 		}
 	}
 }

@@ -21,27 +21,30 @@ import (
 	"github.com/iapmesh/iapmesh/node/rotate"
 )
 
-func TestAKeyIsRotatedWhenItsTimeComes(t *testing.T) {
+func TestKeyIsRotatedOnSchedule(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		mesh := newTestMesh(t)
 		first := mesh.current()
 		defer mesh.start()()
+
 		time.Sleep(period - time.Minute)
 		if len(mesh.stored()) != 0 || mesh.current().ID != first.ID {
-			t.Fatal("rotated before its time")
+			t.Fatal("the key was rotated a minute before it was due")
 		}
+
 		time.Sleep(2 * time.Minute)
-		mesh.rotated(first)
+		mesh.checkRotated(first)
+
 		second := mesh.current()
 		time.Sleep(period)
-		mesh.rotated(second)
+		mesh.checkRotated(second)
 		if len(mesh.stored()) != 2 {
-			t.Errorf("the secret store took %d secrets, want 2", len(mesh.stored()))
+			t.Errorf("the secret store received %d secrets, want 2", len(mesh.stored()))
 		}
 	})
 }
 
-func TestAnOperatorAsksForARotation(t *testing.T) {
+func TestKeyIsRotatedOnRequest(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		mesh := newTestMesh(t)
 		first := mesh.current()
@@ -49,69 +52,78 @@ func TestAnOperatorAsksForARotation(t *testing.T) {
 		time.Sleep(time.Hour)
 		mesh.change(keyring.RequestKeyRotation)
 		time.Sleep(time.Second)
-		mesh.rotated(first)
+		mesh.checkRotated(first)
 	})
 }
 
-func TestAKeyThatExpiredWhileTheNodeWasOffIsRotated(t *testing.T) {
+func TestKeyThatExpiredDuringDowntimeIsRotated(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		mesh := newTestMesh(t)
 		first := mesh.current()
+
 		time.Sleep(10 * period)
 		mesh.change(func(k keyring.Key) (keyring.Key, error) { k, _ = keyring.SweepKey(k, time.Now()); return k, nil })
 		if mesh.current().State != keyring.KeyExpired {
-			t.Fatal("the key has not expired")
+			t.Fatal("the key is not expired after ten periods, so the test cannot run")
 		}
+
 		defer mesh.start()()
 		time.Sleep(time.Second)
-		mesh.rotated(first)
+		mesh.checkRotated(first)
 	})
 }
 
-func TestARotationWaitsUntilAJumpIsConfirmed(t *testing.T) {
+func TestRotationWaitsUntilClockJumpIsConfirmed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		mesh := newTestMesh(t)
 		first, stopped := mesh.current(), time.Now()
 		time.Sleep(2 * period)
 		mesh.clock = clock.New(time.Now)
 		must.Do(t, mesh.clock.Load(filepath.Join(mesh.dir, "clock.json"), stopped))
+
 		defer mesh.start()()
 		time.Sleep(clock.Hold - time.Minute)
 		if mesh.current().ID != first.ID {
-			t.Fatal("rotated by a time that is not confirmed")
+			t.Fatal("the key was rotated before the clock jump was confirmed")
 		}
+
 		time.Sleep(3 * time.Minute)
-		mesh.rotated(first)
+		mesh.checkRotated(first)
 	})
 }
 
-// A secret store that fails leaves the predecessor as it was, and the successor admits nobody; once it works,
-// the same secret goes there.
-func TestASinkThatFails(t *testing.T) {
+// While the secret store fails, the current key stays unchanged and the successor admits no node. Once the
+// store recovers, it receives the same secret.
+func TestRotationRetriesWhileSecretStoreFails(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		mesh := newTestMesh(t)
 		metrics := mesh.metrics
 		first := mesh.current()
 		mesh.setFail("store", errors.New("disk full"))
 		defer mesh.start()()
+
 		time.Sleep(period + time.Hour)
 		if k := mesh.current(); k.ID != first.ID || k.State != keyring.KeyActive || k.Successor != "" {
-			t.Fatalf("the predecessor is %s, successor %q", k.State, k.Successor)
+			t.Fatalf("current key: state %s, successor %q; want the first key still active and without a successor",
+				k.State, k.Successor)
 		}
 		open, revoked := mesh.proposals()
 		if open != 1 || revoked != 0 || len(mesh.onDisk()) != 1 {
-			t.Fatalf("%d proposals open, %d revoked, %v on disk: want one, which waits", open, revoked, mesh.onDisk())
+			t.Fatalf("%d open proposals, %d revoked, files on disk %v; want 1 open, 0 revoked and 1 file",
+				open, revoked, mesh.onDisk())
 		}
+
 		if !strings.Contains(mesh.log.String(), "disk full") {
-			t.Error("the log does not say why")
+			t.Error("the log does not contain the store's error \"disk full\"")
 		}
 		if got := mesh.failing(); len(got) != 1 || got[0].Key != first.ID || got[0].Error != "store: disk full" ||
 			time.Since(got[0].Since).Round(time.Minute) != time.Hour {
-			t.Errorf("it says of itself: %+v", got)
+			t.Errorf("Failing = %+v, want one failure of the first key with \"store: disk full\", since an hour ago", got)
 		}
+
 		got, err := testutil.GatherAndCount(metrics, "iapmesh_key_rotation_failures_total")
 		if err != nil || got != 1 {
-			t.Errorf("failures: %d series, %v", got, err)
+			t.Errorf("failure metric: %d series, error %v; want 1 series", got, err)
 		}
 		if err := testutil.GatherAndCompare(metrics, strings.NewReader(`
 # HELP iapmesh_key_rotation_overdue_seconds How long a key that this node rotates has been overdue; 0 if it is not due.
@@ -120,26 +132,28 @@ iapmesh_key_rotation_overdue_seconds{key="edge"} 3600
 `), "iapmesh_key_rotation_overdue_seconds"); err != nil {
 			t.Error(err)
 		}
+
 		if n := strings.Count(mesh.log.String(), "key rotation failed"); n < 40 || n > 110 {
-			t.Errorf("%d attempts in an hour: want them to grow rarer, and not to end", n)
+			t.Errorf("failed attempts in an hour = %d, want 40 to 110: retries should back off but not stop", n)
 		}
 		if log := mesh.log.String(); strings.Count(log, `level=INFO msg="key rotation failed`) != 1 ||
 			!strings.Contains(log, `level=WARN msg="key rotation failed`) {
 			t.Errorf("want the first failure at INFO, and warnings when it persists:\n%s", log)
 		}
+
 		mesh.setFail("store", nil)
 		time.Sleep(time.Minute)
 		if got := mesh.failing(); len(got) != 0 {
-			t.Errorf("it works, and says %+v", got)
+			t.Errorf("Failing after the store recovered = %+v, want none", got)
 		}
 		time.Sleep(9 * time.Minute)
-		mesh.rotated(first)
+		mesh.checkRotated(first)
 	})
 }
 
-// The node may stop, or an answer get lost, between any two steps; the next process goes on with the same
-// secret.
-func TestARestartBetweenTheSteps(t *testing.T) {
+// The node may stop, or a response may be lost, between any two steps. The restarted rotator must continue
+// with the same secret.
+func TestRotationResumesAfterRestartAtAnyStep(t *testing.T) {
 	for _, at := range []string{"propose", "propose: lost answer", "store", "store: lost answer", "complete",
 		"complete: lost answer"} {
 		t.Run(at, func(t *testing.T) {
@@ -147,33 +161,36 @@ func TestARestartBetweenTheSteps(t *testing.T) {
 				mesh := newTestMesh(t)
 				first := mesh.current()
 				mesh.setFail(at, fault.New(fault.Unavailable, "gone"))
+
 				stop := mesh.start()
 				time.Sleep(period + 10*time.Second)
 				stop()
 				if at != "complete: lost answer" && len(mesh.onDisk()) != 1 {
-					t.Fatalf("on disk: %v, want the secret", mesh.onDisk())
+					t.Fatalf("files on disk after the stop = %v, want the one pending secret", mesh.onDisk())
 				}
+
 				mesh.setFail(at, nil)
 				stop = mesh.start()
 				time.Sleep(10 * time.Second)
 				stop()
-				defer mesh.start()() // once more, with nothing to do
+				defer mesh.start()() // a third start must find nothing to do
 				time.Sleep(10 * time.Second)
-				mesh.rotated(first)
+
+				mesh.checkRotated(first)
 				for _, s := range mesh.stored() {
 					if s != mesh.stored()[0] {
-						t.Error("the secret store took two secrets for one rotation")
+						t.Error("the secret store received two different secrets for one rotation")
 					}
 				}
 				if _, revoked := mesh.proposals(); revoked != 0 {
-					t.Errorf("%d proposals were given up", revoked)
+					t.Errorf("revoked proposals = %d, want 0", revoked)
 				}
 			})
 		})
 	}
 }
 
-func TestANewerPendingRotationIsLeftAlone(t *testing.T) {
+func TestPendingRotationFromNewerVersionIsLeftAlone(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		mesh := newTestMesh(t)
 		id := mesh.current().ID
@@ -182,35 +199,40 @@ func TestANewerPendingRotationIsLeftAlone(t *testing.T) {
 		path := filepath.Join(mesh.dir, "rotate", id+".sealed")
 		must.Do(t, os.MkdirAll(filepath.Dir(path), 0o700))
 		must.Do(t, os.WriteFile(path, newer, 0o600))
+
 		defer mesh.start()()
 		time.Sleep(period + 10*time.Second)
+
 		if got, err := os.ReadFile(path); err != nil || !bytes.Equal(got, newer) || len(mesh.stored()) > 0 {
-			t.Errorf("the rotation began again: %v", err)
+			t.Errorf("the pending file changed or a secret was stored (read error %v), want the rotation left alone", err)
 		}
 		if !strings.Contains(mesh.log.String(), "written by a newer iapmesh") {
-			t.Error("the log does not say why")
+			t.Error("the log does not say that the file was written by a newer iapmesh")
 		}
 	})
 }
 
-func TestAViewThatLagsMakesNoSecondSuccessor(t *testing.T) {
+func TestLaggingViewDoesNotCauseSecondSuccessor(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		mesh := newTestMesh(t)
 		first := mesh.current()
-		mesh.behind = true
+		mesh.viewLags = true
 		defer mesh.start()()
+
 		time.Sleep(period + 10*time.Minute)
 		if strings.Contains(mesh.log.String(), "key rotation failed") || len(mesh.onDisk()) != 0 {
-			t.Error("it went on with a rotation that is complete")
+			t.Error("the rotator logged a failure or left a file on disk, want it to treat the rotation as complete")
 		}
+
 		mesh.mu.Lock()
-		mesh.behind = false
-		mesh.show()
+		mesh.viewLags = false
+		mesh.publishView()
 		mesh.mu.Unlock()
 		time.Sleep(10 * time.Minute)
-		mesh.rotated(first)
+
+		mesh.checkRotated(first)
 		if len(mesh.stored()) != 1 {
-			t.Errorf("the secret store took %d secrets", len(mesh.stored()))
+			t.Errorf("the secret store received %d secrets, want 1", len(mesh.stored()))
 		}
 	})
 }
@@ -218,19 +240,20 @@ func TestAViewThatLagsMakesNoSecondSuccessor(t *testing.T) {
 func TestKeyIsRotatedAgainAfterARestore(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		mesh := newTestMesh(t)
-		first, backup := mesh.current(), mesh.next
+		first, backup := mesh.current(), mesh.committed
 		defer mesh.start()()
 		time.Sleep(period + 10*time.Minute)
 		lost := mesh.current()
 
 		mesh.mu.Lock()
-		mesh.next = backup
-		mesh.show()
+		mesh.committed = backup
+		mesh.publishView()
 		mesh.mu.Unlock()
 		time.Sleep(10 * time.Minute)
 
 		if k := mesh.current(); lost.ID == first.ID || k.ID == first.ID || k.ID == lost.ID {
-			t.Errorf("key %s was rotated to %s, and after the restore to %s", first.ID, lost.ID, k.ID)
+			t.Errorf("key %s was rotated to %s, and after the restore to %s; want three different keys",
+				first.ID, lost.ID, k.ID)
 		}
 	})
 }
@@ -238,45 +261,50 @@ func TestKeyIsRotatedAgainAfterARestore(t *testing.T) {
 func TestKeyIsRotatedAgainIfTheViewMissedTheLostRotation(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		mesh := newTestMesh(t)
-		first, restored := mesh.current(), *mesh.next
+		first, restored := mesh.current(), *mesh.committed
 		restored.Revision.Epoch++
-		mesh.behind = true
+		mesh.viewLags = true
 		defer mesh.start()()
 		time.Sleep(period + 10*time.Minute)
-		mesh.rotated(first)
+		mesh.checkRotated(first)
 
 		mesh.mu.Lock()
-		mesh.next, mesh.behind = &restored, false
-		mesh.show()
+		mesh.committed, mesh.viewLags = &restored, false
+		mesh.publishView()
 		mesh.mu.Unlock()
 		time.Sleep(10 * time.Minute)
 
-		mesh.rotated(first)
+		mesh.checkRotated(first)
 	})
 }
 
-// Somebody may have to agree to a key before it is completed: until then the secret store is left alone.
-func TestACompletionThatMustWait(t *testing.T) {
+// The completion may have to wait for an administrator's approval. The secret store must not be written
+// again in the meantime.
+func TestDelayedCompletionStoresSecretOnlyOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		mesh := newTestMesh(t)
 		first := mesh.current()
 		mesh.setFail("complete", fault.New(fault.Conflict, "it waits for a second administrator"))
 		defer mesh.start()()
+
 		time.Sleep(period + time.Hour)
 		if mesh.current().ID != first.ID || len(mesh.stored()) != 1 || len(mesh.onDisk()) != 1 {
-			t.Errorf("the secret store took %d secrets, on disk: %v", len(mesh.stored()), mesh.onDisk())
+			t.Errorf("while the completion waits: %d stored secrets, files on disk %v; want 1 of each and the key unchanged",
+				len(mesh.stored()), mesh.onDisk())
 		}
+
 		mesh.setFail("complete", nil)
 		time.Sleep(2 * time.Minute)
-		mesh.rotated(first)
+		mesh.checkRotated(first)
 		if len(mesh.stored()) != 1 {
-			t.Errorf("the secret store took %d secrets", len(mesh.stored()))
+			t.Errorf("the secret store received %d secrets, want 1", len(mesh.stored()))
 		}
 	})
 }
 
-// What ends a rotation that is under way, and what becomes of its secret.
-func TestWhatEndsARotation(t *testing.T) {
+// Each case changes the key during a rotation. The pending secret stays on disk only if the key is merely
+// suspended.
+func TestKeyChangeStopsRotationInProgress(t *testing.T) {
 	other := keyring.Node{ID: "n-other", State: keyring.NodeActive}
 	for name, tc := range map[string]struct {
 		change func(k keyring.Key) (keyring.Key, error)
@@ -303,21 +331,23 @@ func TestWhatEndsARotation(t *testing.T) {
 				mesh.setFail("complete", fault.New(fault.Unavailable, "no leader"))
 				defer mesh.start()()
 				time.Sleep(period + time.Second)
+
 				mesh.change(tc.change)
 				mesh.setFail("complete", nil)
 				time.Sleep(time.Hour)
+
 				if k := mesh.current(); k.ID != first.ID || k.Successor != "" {
-					t.Errorf("it was rotated all the same: %+v", k)
+					t.Errorf("current key = %+v, want the first key without a successor", k)
 				}
 				if got := mesh.onDisk(); len(got) != tc.onDisk {
-					t.Errorf("on disk: %v, want %d", got, tc.onDisk)
+					t.Errorf("files on disk = %v, want %d", got, tc.onDisk)
 				}
 			})
 		})
 	}
 }
 
-func TestASecretThatIsLostWithTheDiskIsMadeAnew(t *testing.T) {
+func TestCorruptPendingSecretIsReplaced(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		mesh := newTestMesh(t)
 		first := mesh.current()
@@ -325,20 +355,22 @@ func TestASecretThatIsLostWithTheDiskIsMadeAnew(t *testing.T) {
 		stop := mesh.start()
 		time.Sleep(period + time.Second)
 		stop()
+
 		for _, name := range mesh.onDisk() {
 			must.Do(t, os.WriteFile(filepath.Join(mesh.dir, "rotate", name), []byte("damaged"), 0o600))
 		}
+
 		mesh.setFail("store", nil)
 		defer mesh.start()()
 		time.Sleep(time.Second)
-		mesh.rotated(first)
+		mesh.checkRotated(first)
 		if open, revoked := mesh.proposals(); open != 0 || revoked != 1 {
-			t.Errorf("%d proposals open, %d revoked: want the lost one revoked", open, revoked)
+			t.Errorf("%d open proposals and %d revoked, want 0 open and the lost one revoked", open, revoked)
 		}
 	})
 }
 
-func TestAJobThatIsConfiguredNoMoreLeavesNoSecret(t *testing.T) {
+func TestPendingSecretOfRemovedJobIsDeleted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		mesh := newTestMesh(t)
 		mesh.setFail("store", errors.New("away"))
@@ -346,8 +378,9 @@ func TestAJobThatIsConfiguredNoMoreLeavesNoSecret(t *testing.T) {
 		time.Sleep(period + time.Second)
 		stop()
 		if len(mesh.onDisk()) != 1 {
-			t.Fatal("no secret to lose")
+			t.Fatal("want one pending secret on disk before the job is removed")
 		}
+
 		r, err := rotate.New(rotate.Config{
 			Node: mesh.node.ID, Leader: mesh, Sealer: mesh.sealer, Dir: filepath.Join(mesh.dir, "rotate"),
 			Logger: slog.New(slog.DiscardHandler),
@@ -358,8 +391,9 @@ func TestAJobThatIsConfiguredNoMoreLeavesNoSecret(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		must.Do(t, r.Run(ctx))
+
 		if left := mesh.onDisk(); len(left) != 0 {
-			t.Errorf("left on disk: %v", left)
+			t.Errorf("files on disk after the job was removed = %v, want none", left)
 		}
 	})
 }

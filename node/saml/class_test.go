@@ -16,7 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/saml"
 )
 
-func TestRequestAsksForExactlyTheClasses(t *testing.T) {
+func TestAuthnRequestAsksForExactContextClasses(t *testing.T) {
 	t.Parallel()
 	f := newForger(t)
 	for _, classes := range [][]string{nil, {"phr", "https://refeds.org/profile/mfa"}} {
@@ -24,18 +24,20 @@ func TestRequestAsksForExactlyTheClasses(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		at, _ := url.Parse(address)
 		deflated, _ := base64.StdEncoding.DecodeString(at.Query().Get("SAMLRequest"))
 		request := etree.NewDocument()
 		if _, err := request.ReadFrom(flate.NewReader(bytes.NewReader(deflated))); err != nil {
 			t.Fatal(err)
 		}
+
 		var asked []string
 		for _, e := range request.FindElements("//RequestedAuthnContext[@Comparison='exact']/AuthnContextClassRef") {
 			asked = append(asked, e.Text())
 		}
 		if !slices.Equal(asked, classes) {
-			t.Errorf("asks for %q, want %q", asked, classes)
+			t.Errorf("requested authentication context classes = %q, want %q", asked, classes)
 		}
 	}
 }
@@ -48,7 +50,7 @@ func (f *forger) readElement(response *etree.Element) (*saml.Answer, error) {
 	return f.mesh.Read(f.provider, base64.StdEncoding.EncodeToString(text), requestID)
 }
 
-func TestOnlyTheSignedClassCounts(t *testing.T) {
+func TestACRComesOnlyFromSignedContextClass(t *testing.T) {
 	t.Parallel()
 	f := newForger(t)
 	f.attributes = attribute("acr", "phr")
@@ -56,14 +58,16 @@ func TestOnlyTheSignedClassCounts(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	const want = `"acr":"urn:oasis:names:tc:SAML:2.0:ac:classes:PasswordProtectedTransport"`
 	if claims, err := answer.Claims(&resource.SAML{}); !strings.Contains(string(claims), want) {
-		t.Errorf("claims %s, error %v", claims, err)
+		t.Errorf("Claims = %s, error %v; want %s", claims, err, want)
 	}
+
 	changed := f.signedAssertion()
 	changed.FindElement("//AuthnContextClassRef").SetText("phr")
 	if _, err := f.readElement(changed); err == nil {
-		t.Error("a class that was changed after the signature is accepted")
+		t.Error("Read accepted a context class that was changed after signing, want an error")
 	}
 }
 
@@ -78,7 +82,7 @@ func TestNoAuthnContextIsErrNoSuchClass(t *testing.T) {
 		code.CreateAttr("Value", status+"Responder")
 		code.CreateElement("samlp:StatusCode").CreateAttr("Value", status+detail)
 		if _, err := f.readElement(response); err == nil || errors.Is(err, saml.ErrNoSuchClass) != want {
-			t.Errorf("%s: %v", detail, err)
+			t.Errorf("status %s: got error %v, want an error, and ErrNoSuchClass: %v", detail, err, want)
 		}
 	}
 }

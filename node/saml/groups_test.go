@@ -22,14 +22,15 @@ func (f *forger) read(response *etree.Element) *saml.Answer {
 	return answer
 }
 
-func TestGroupsAreReadOrNotKnown(t *testing.T) {
+func TestGroupsAreParsedOrReportedAsUnknown(t *testing.T) {
 	t.Parallel()
 	const xsi = ` xmlns:xsi="http://www.w3.org/2001/XMLSchema-instance" `
 	in := func(values ...string) string { return attribute("groups", values...) }
 	raw := func(inner string) string { return `<saml:Attribute Name="groups">` + inner + `</saml:Attribute>` }
+
 	for name, test := range map[string]struct {
 		attributes string
-		want       []string // nil: not known
+		want       []string // nil means that the groups are unknown, and Groups returns an error
 	}{
 		"indented":          {in("\n\t\teng\n\t", " R and D "), []string{"eng", "R and D"}},
 		"a comment":         {in("<!-- a -->con<!-- b -->tractors"), []string{"contractors"}},
@@ -64,13 +65,13 @@ func TestGroupsAreReadOrNotKnown(t *testing.T) {
 			f.attributes = test.attributes
 			got, err := f.read(f.signedAssertion()).Groups(&resource.SAML{})
 			if (err != nil) != (test.want == nil) || !slices.Equal(got, test.want) {
-				t.Errorf("%q, %v, want %q", got, err, test.want)
+				t.Errorf("Groups = %q, error %v; want %q (nil means an error)", got, err, test.want)
 			}
 		})
 	}
 }
 
-func TestGroupsAreReadHoweverTheAnswerIsProtected(t *testing.T) {
+func TestGroupsAreReadWithAnySigningAndEncryption(t *testing.T) {
 	t.Parallel()
 	const space = "urn:oasis:names:tc:SAML:2.0:assertion"
 	alone := func(f *forger) *etree.Element {
@@ -78,6 +79,7 @@ func TestGroupsAreReadHoweverTheAnswerIsProtected(t *testing.T) {
 		assertionOf(r).CreateAttr("xmlns:saml", space)
 		return r
 	}
+
 	for name, protect := range map[string]func(f *forger) *etree.Element{
 		"a signed response":       func(f *forger) *etree.Element { return f.sign(f.response()) },
 		"both signed":             func(f *forger) *etree.Element { return f.sign(f.signedAssertion()) },
@@ -117,7 +119,7 @@ func TestGroupsAreReadHoweverTheAnswerIsProtected(t *testing.T) {
 			f := newForger(t)
 			f.attributes = attribute("groups", "<name>eng</name><id>7</id>")
 			if got, err := f.read(protect(f)).Groups(&resource.SAML{}); err != nil || !slices.Equal(got, []string{"eng"}) {
-				t.Errorf("%q, %v", got, err)
+				t.Errorf("Groups = %q, error %v; want [eng]", got, err)
 			}
 		})
 	}
@@ -131,16 +133,18 @@ func TestGroupsInCDATAAreRead(t *testing.T) {
 	if text = strings.Replace(text, "R&amp;D", "<![CDATA[R&]]>D", 1); err != nil || !strings.Contains(text, "CDATA") {
 		t.Fatal(text, err)
 	}
+
 	answer, err := f.mesh.Read(f.provider, base64.StdEncoding.EncodeToString([]byte(text)), requestID)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if got, err := answer.Groups(&resource.SAML{}); err != nil || !slices.Equal(got, []string{"R&D"}) {
-		t.Errorf("%q, %v", got, err)
+		t.Errorf("Groups = %q, error %v; want [R&D]", got, err)
 	}
 }
 
-func TestGroupsOfAnAnswerWithTwoAssertionsAreNotKnown(t *testing.T) {
+func TestGroupsAreUnknownWithTwoAssertions(t *testing.T) {
 	t.Parallel()
 	f := newForger(t)
 	f.attributes = attribute("groups", "eng")
@@ -149,12 +153,13 @@ func TestGroupsOfAnAnswerWithTwoAssertionsAreNotKnown(t *testing.T) {
 	second.CreateAttr("ID", "_second")
 	second.FindElement(".//AttributeValue").SetText("contractors")
 	response.AddChild(second)
+
 	if got, err := f.read(f.sign(response)).Groups(&resource.SAML{}); err == nil {
-		t.Errorf("groups %q", got)
+		t.Errorf("Groups of a response with two assertions = %q, want an error", got)
 	}
 }
 
-func TestSecondFactorAndIndentedValues(t *testing.T) {
+func TestClaimsMapMFAAndTrimIndentedValues(t *testing.T) {
 	t.Parallel()
 	// https://learn.microsoft.com/entra/identity-platform/single-sign-on-saml-protocol
 	const (
@@ -162,6 +167,7 @@ func TestSecondFactorAndIndentedValues(t *testing.T) {
 		password = "http://schemas.microsoft.com/ws/2008/06/identity/authenticationmethod/password"
 		several  = "http://schemas.microsoft.com/claims/multipleauthn"
 	)
+
 	for name, test := range map[string]struct{ attributes, nameID, class, want string }{
 		"a password":         {attributes: attribute(methods, password), want: `"amr":["pwd"]`},
 		"a second factor":    {attributes: attribute(methods, password, several), want: `"amr":["pwd","mfa"]`},
@@ -183,9 +189,10 @@ func TestSecondFactorAndIndentedValues(t *testing.T) {
 			if test.nameID != "" {
 				nameIDOf(response).SetText(test.nameID)
 			}
+
 			got, err := f.read(f.sign(response)).Claims(&resource.SAML{})
 			if err != nil || !strings.Contains(string(got), test.want) {
-				t.Errorf("%s, %v, want %s", got, err, test.want)
+				t.Errorf("Claims = %s, error %v; want them to contain %s", got, err, test.want)
 			}
 		})
 	}

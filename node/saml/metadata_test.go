@@ -30,7 +30,7 @@ func (f *forger) trust(text, entityID string) {
 	}
 }
 
-func TestOneEntryOfMetadataNeverSpoilsTheOthers(t *testing.T) {
+func TestBadMetadataEntryDoesNotAffectOthers(t *testing.T) {
 	t.Parallel()
 	first := newForger(t)
 	good := metadata(first.from, first.key.Leaf)
@@ -41,6 +41,7 @@ func TestOneEntryOfMetadataNeverSpoilsTheOthers(t *testing.T) {
 	key := func(info string) string {
 		return `<KeyDescriptor><KeyInfo xmlns="http://www.w3.org/2000/09/xmldsig#">` + info + `</KeyInfo></KeyDescriptor>`
 	}
+
 	encoded := func(encode func(string) (string, error), name string) string {
 		text, err := encode(`<?xml version="1.0" encoding="` + name + `"?>` + before("<IDPSSO", "<!-- Zürich -->"))
 		if err != nil {
@@ -48,6 +49,7 @@ func TestOneEntryOfMetadataNeverSpoilsTheOthers(t *testing.T) {
 		}
 		return text
 	}
+
 	other := metadata("https://other.example", first.key.Leaf)
 	for name, test := range map[string]struct{ text, entityID, skipped string }{
 		"ISO-8859-1":       {text: encoded(charmap.ISO8859_1.NewEncoder().String, "ISO-8859-1")},
@@ -77,40 +79,44 @@ func TestOneEntryOfMetadataNeverSpoilsTheOthers(t *testing.T) {
 			f := newForger(t)
 			f.trust(test.text, test.entityID)
 			f.read(f.signedAssertion())
+
 			to, _, err := f.mesh.SignIn(f.provider, saml.Request{ID: requestID})
 			if err != nil || !strings.HasPrefix(to, "https://idp.example.com/sso?") || f.provider.Expired(f.now) {
-				t.Errorf("sign in at %q: %v", to, err)
+				t.Errorf("SignIn = %q, error %v; want the provider's SSO URL and unexpired metadata", to, err)
 			}
 			if got := strings.Join(f.provider.Skipped(), "\n"); !strings.Contains(got, test.skipped) ||
 				(got == "") != (test.skipped == "") {
-				t.Errorf("skipped %q, want %q", got, test.skipped)
+				t.Errorf("Skipped = %q, want %q", got, test.skipped)
 			}
 		})
 	}
+
 	if _, err := saml.ParseMetadata([]byte(list(metadata("https://other.example"))), ""); err == nil {
-		t.Error("without an entity ID, the mesh trusts the provider that is left when another is damaged")
+		t.Error("ParseMetadata without an entity ID accepted a list with one damaged and one valid provider, want an error")
 	}
 }
 
-func TestACertificateWithANegativeSerialNumberCarriesItsKey(t *testing.T) {
+func TestCertificateWithNegativeSerialNumberVerifiesSignatures(t *testing.T) {
 	t.Parallel()
 	f := newForger(t)
 	der := bytes.Clone(f.key.Leaf.Raw)
 	serial := bytes.Index(der, []byte{0xa0, 3, 2, 1, 2, 2}) + 7 // after the version, the tag and the length
 	der[serial] = 0x80
 	if _, err := x509.ParseCertificate(der); err == nil || !strings.Contains(err.Error(), "negative") {
-		t.Fatalf("the serial number is not negative: %v", err)
+		t.Fatalf("ParseCertificate of the modified certificate: got error %v, want one about a negative serial number", err)
 	}
+
 	f.key.Certificate = [][]byte{der}
 	f.trust(metadata(f.from, &x509.Certificate{Raw: der}), "")
 	f.read(f.signedAssertion())
+
 	f.key.PrivateKey = pair(t, keys()[1]).PrivateKey
 	if _, err := f.mesh.Read(f.provider, encode(t, f.signedAssertion()), requestID); !saml.WrongKey(err) {
-		t.Errorf("signed with another key: %v", err)
+		t.Errorf("Read of an assertion signed with another key: got error %v, want a WrongKey error", err)
 	}
 }
 
-func TestMetadataThatHasExpiredVerifiesNothing(t *testing.T) {
+func TestExpiredMetadataRejectsAssertions(t *testing.T) {
 	t.Parallel()
 	for _, element := range []string{"<EntityDescriptor", "<IDPSSODescriptor"} {
 		f := newForger(t)
@@ -118,12 +124,13 @@ func TestMetadataThatHasExpiredVerifiesNothing(t *testing.T) {
 		f.trust(strings.Replace(metadata(f.from, f.key.Leaf), element, element+` validUntil="`+until+`"`, 1), "")
 		if _, err := f.mesh.Read(f.provider, encode(t, f.signedAssertion()), requestID); err == nil ||
 			!f.provider.Expired(f.now) || f.provider.Expired(f.now.Add(-2*time.Hour)) {
-			t.Errorf("%s: %v, valid until %v", element, err, f.provider.ValidUntil())
+			t.Errorf("validUntil on %s: Read error %v, ValidUntil %v; want an error, and metadata that expired an hour ago",
+				element, err, f.provider.ValidUntil())
 		}
 	}
 }
 
-func TestARequestNamesAFormatOfTheNameIDOnlyIfAskedTo(t *testing.T) {
+func TestAuthnRequestIncludesNameIDFormatOnlyIfConfigured(t *testing.T) {
 	t.Parallel()
 	f := newForger(t)
 	for format, want := range map[string]string{
@@ -138,27 +145,29 @@ func TestARequestNamesAFormatOfTheNameIDOnlyIfAskedTo(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		packed := base64.NewDecoder(base64.StdEncoding, strings.NewReader(at.Query().Get("SAMLRequest")))
 		if text, err := io.ReadAll(flate.NewReader(packed)); err != nil || !strings.Contains(string(text), want) {
-			t.Errorf("%s, %v, want %s", text, err, want)
+			t.Errorf("AuthnRequest = %s, error %v; want it to contain %s", text, err, want)
 		}
 	}
 }
 
-func TestASignOutIsConfirmedAtTheAddressForResponses(t *testing.T) {
+func TestLogoutResponseIsSentToResponseLocation(t *testing.T) {
 	t.Parallel()
 	f := newForger(t)
 	const both = ` Location="https://idp.example.com/out" ResponseLocation="https://idp.example.com/done"/>`
 	f.trust(strings.Replace(metadata(f.from, f.key.Leaf), "<SingleSignOn", `<SingleLogoutService `+redirectBinding+both+
 		`<SingleLogoutService `+postBinding+both+"<SingleSignOn", 1), "")
+
 	if to, err := f.mesh.Confirm(f.provider, &saml.SignOut{ID: "_1"}, ""); err != nil || !strings.Contains(to, "/done?") {
-		t.Errorf("%s, %v", to, err)
+		t.Errorf("Confirm = %s, error %v; want the ResponseLocation /done", to, err)
 	}
 	if form, err := f.mesh.ConfirmByForm(f.provider, &saml.SignOut{ID: "_1"}, ""); err != nil ||
 		!strings.HasSuffix(form.Address, "/done") {
-		t.Errorf("%+v, %v", form, err)
+		t.Errorf("ConfirmByForm = %+v, error %v; want the ResponseLocation /done", form, err)
 	}
 	if to, err := f.mesh.End(f.provider, saml.Session{NameID: ana}, "_2", ""); err != nil || !strings.Contains(to, "/out?") {
-		t.Errorf("a request goes to %s: %v", to, err)
+		t.Errorf("End = %s, error %v; want the Location /out", to, err)
 	}
 }

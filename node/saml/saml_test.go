@@ -27,7 +27,8 @@ const (
 	evil      = "root@example.com"
 )
 
-// keys are made once: that takes a second. The provider's is the first, then those of the mesh.
+// keys returns three key pairs, which are generated only once because that takes a second. The first
+// belongs to the identity provider, and the others to the mesh.
 var keys = sync.OnceValue(func() [][]byte {
 	all := make([][]byte, 3)
 	for i := range all {
@@ -40,15 +41,15 @@ var keys = sync.OnceValue(func() [][]byte {
 	return all
 })
 
-// forger makes answers, right and wrong ones.
+// forger builds valid and invalid SAML responses, in the role of an identity provider.
 type forger struct {
 	t        testing.TB
 	mesh     saml.Mesh
 	provider *saml.Provider
 	key      tls.Certificate
-	method   string // of signatures
+	method   string // the signature method
 
-	// What the template says.
+	// These values are filled into the response template.
 	now, expires                               time.Time
 	inResponseTo, destination, recipient, from string
 	audience, nameID, format, attributes       string
@@ -60,6 +61,7 @@ func newForger(t testing.TB) *forger {
 	f := &forger{t: t, key: pair(t, keys()[0]), method: dsig.RSASHA256SignatureMethod, now: now,
 		expires: now.Add(5 * time.Minute), inResponseTo: requestID, from: "https://idp.example.com",
 		nameID: ana, format: "urn:oasis:names:tc:SAML:1.1:nameid-format:emailAddress"}
+
 	f.mesh = saml.Mesh{EntityID: "https://auth.example.com/.iapmesh/saml", Now: now,
 		Callback: "https://auth.example.com/.iapmesh/callback",
 		SignOut:  "https://auth.example.com/.iapmesh/saml/sign_out"}
@@ -70,6 +72,7 @@ func newForger(t testing.TB) *forger {
 		}
 		f.mesh.Keys = append(f.mesh.Keys, key)
 	}
+
 	f.destination, f.recipient, f.audience = f.mesh.Callback, f.mesh.Callback, f.mesh.EntityID
 	var err error
 	if f.provider, err = saml.ParseMetadata([]byte(metadata(f.from, f.key.Leaf)), ""); err != nil {
@@ -100,7 +103,7 @@ func metadata(entityID string, certificates ...*x509.Certificate) string {
 	</IDPSSODescriptor></EntityDescriptor>`
 }
 
-// response is unsigned.
+// response builds an unsigned SAML response.
 func (f *forger) response() *etree.Element {
 	f.t.Helper()
 	now, expires := f.now.Format(time.RFC3339), f.expires.Format(time.RFC3339)
@@ -139,10 +142,12 @@ func (f *forger) sign(el *etree.Element) *etree.Element {
 	if err != nil {
 		f.t.Fatal(err)
 	}
+
 	context.Canonicalizer = dsig.MakeC14N10ExclusiveCanonicalizerWithPrefixList("")
 	if err := context.SetSignatureMethod(f.method); err != nil {
 		f.t.Fatal(err)
 	}
+
 	signed, err := context.SignEnveloped(el)
 	if err != nil {
 		f.t.Fatal(err)
@@ -150,12 +155,13 @@ func (f *forger) sign(el *etree.Element) *etree.Element {
 	return signed
 }
 
-// signedAssertion is a response that is not signed itself.
+// signedAssertion builds an unsigned response that contains a signed assertion.
 func (f *forger) signedAssertion() *etree.Element {
 	f.t.Helper()
 	response := f.response()
 	plain := assertionOf(response)
-	plain.CreateAttr("xmlns:saml", "urn:oasis:names:tc:SAML:2.0:assertion") // it has to stand alone
+	// The assertion is signed on its own, so it must declare its namespace.
+	plain.CreateAttr("xmlns:saml", "urn:oasis:names:tc:SAML:2.0:assertion")
 	signed := f.sign(plain)
 	response.RemoveChild(plain)
 	response.AddChild(signed)
@@ -166,7 +172,7 @@ func assertionOf(response *etree.Element) *etree.Element {
 	return response.FindElement("./saml:Assertion")
 }
 
-// encrypted puts the assertion in an envelope for a key of the mesh.
+// encrypted replaces the assertion of response with one that is encrypted for key.
 func (f *forger) encrypted(response *etree.Element, key []byte) *etree.Element {
 	f.t.Helper()
 	assertion := assertionOf(response)
@@ -175,6 +181,7 @@ func (f *forger) encrypted(response *etree.Element, key []byte) *etree.Element {
 	if err != nil {
 		f.t.Fatal(err)
 	}
+
 	data, err := xmlenc.OAEP().Encrypt(pair(f.t, key).Leaf, text, nil)
 	if err != nil {
 		f.t.Fatal(err)
@@ -193,12 +200,12 @@ func encode(t testing.TB, response *etree.Element) string {
 	return base64.StdEncoding.EncodeToString(text)
 }
 
-func TestAnAnswerIsBelievedOnlyIfAllOfItHolds(t *testing.T) {
+func TestReadAcceptsOnlyFullyValidResponses(t *testing.T) {
 	t.Parallel()
 	signed := (*forger).signedAssertion
 	for name, test := range map[string]struct {
 		forge func(f *forger) *etree.Element
-		want  string // part of the error; empty: it is believed
+		want  string // part of the expected error; empty if the response is valid
 	}{
 		"a signed assertion in an unsigned response": {signed, ""},
 		"an unsigned assertion in a signed response": {func(f *forger) *etree.Element { return f.sign(f.response()) }, ""},
@@ -235,12 +242,12 @@ func TestAnAnswerIsBelievedOnlyIfAllOfItHolds(t *testing.T) {
 			answer, err := f.mesh.Read(f.provider, encode(t, test.forge(f)), requestID)
 			switch {
 			case test.want == "" && (err != nil || answer.Session.NameID != ana || answer.Session.Index != "s1"):
-				t.Errorf("%+v, %v", answer, err)
+				t.Errorf("Read = %+v, error %v; want ana's session with the index s1", answer, err)
 			case test.want != "" && (err == nil || !strings.Contains(err.Error(), test.want)):
-				t.Errorf("%v, want %q", err, test.want)
+				t.Errorf("Read: got error %v, want one that contains %q", err, test.want)
 			}
 			if wrong := test.want == "no key"; saml.WrongKey(err) != wrong {
-				t.Errorf("the metadata is read again: %v, want %v", !wrong, wrong)
+				t.Errorf("WrongKey (which triggers a metadata reload) = %v, want %v", !wrong, wrong)
 			}
 		})
 	}
@@ -250,7 +257,7 @@ func nameIDOf(response *etree.Element) *etree.Element {
 	return response.FindElement("./saml:Assertion/saml:Subject/saml:NameID")
 }
 
-// without signs an assertion that lacks an element.
+// without returns a signed response whose assertion lacks the element at path.
 func (f *forger) without(path string) *etree.Element {
 	r := f.response()
 	gone := assertionOf(r).FindElement(path)
@@ -258,16 +265,16 @@ func (f *forger) without(path string) *etree.Element {
 	return f.sign(r)
 }
 
-// The variants are those of SAML Raider: what is signed is kept somewhere, and something else stands where a
-// reader may look.
-func TestSignatureWrappingMakesNobodyElse(t *testing.T) {
+// The cases are the XML signature wrapping variants of SAML Raider: the signed element stays somewhere in
+// the document, and a forged element is placed where a parser may look.
+func TestSignatureWrappingCannotChangeSubject(t *testing.T) {
 	t.Parallel()
 	unsigned := func(el *etree.Element) *etree.Element {
 		c := el.Copy()
 		c.RemoveChild(c.FindElement("./ds:Signature"))
 		return c
 	}
-	// forged is a copy that says something else.
+	// forged returns a copy of el that names another user.
 	forged := func(el *etree.Element) *etree.Element {
 		c := el.Copy()
 		c.FindElement(".//saml:NameID").SetText(evil)
@@ -275,6 +282,7 @@ func TestSignatureWrappingMakesNobodyElse(t *testing.T) {
 		return c
 	}
 	signature := func(el *etree.Element) *etree.Element { return el.FindElement("./ds:Signature") }
+
 	for name, wrap := range map[string]func(f *forger) *etree.Element{
 		"1: the response in its signature": func(f *forger) *etree.Element {
 			signed := f.sign(f.response())
@@ -349,24 +357,26 @@ func TestSignatureWrappingMakesNobodyElse(t *testing.T) {
 			response := wrap(f)
 			if text, _ := etree.NewDocumentWithRoot(response.Copy()).WriteToString(); !strings.Contains(text, evil) ||
 				!strings.Contains(text, ana) {
-				t.Fatal("this test wraps nothing")
+				t.Fatal("the response does not contain both the signed and the forged NameID, so the case tests nothing")
 			}
+
 			answer, err := f.mesh.Read(f.provider, encode(t, response), requestID)
 			if err == nil && answer.Session.NameID != ana {
-				t.Errorf("signed in as %s", answer.Session.NameID)
+				t.Errorf("Read accepted the forged NameID %s, want an error or the signed NameID", answer.Session.NameID)
 			}
 		})
 	}
 }
 
-func TestXMLThatReadersTakeDifferently(t *testing.T) {
+func TestReadHandlesAmbiguousAndOversizedXML(t *testing.T) {
 	t.Parallel()
 	f := newForger(t)
 	f.nameID = ana + "<!-- -->.evil.example"
 	answer, err := f.mesh.Read(f.provider, encode(t, f.signedAssertion()), requestID)
 	if err != nil || answer.Session.NameID != ana+".evil.example" {
-		t.Errorf("a comment in the NameID: %+v, %v, want all of its text", answer, err)
+		t.Errorf("NameID with a comment: Read = %+v, error %v; want the NameID's whole text", answer, err)
 	}
+
 	text, err := base64.StdEncoding.DecodeString(encode(t, newForger(t).signedAssertion()))
 	if err != nil {
 		t.Fatal(err)
@@ -380,19 +390,19 @@ func TestXMLThatReadersTakeDifferently(t *testing.T) {
 	} {
 		_, err := f.mesh.Read(f.provider, base64.StdEncoding.EncodeToString(append([]byte(before), text...)), requestID)
 		if err == nil || !strings.Contains(err.Error(), "document type") && !strings.Contains(err.Error(), "at most") {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: got error %v, want a refusal of the document type or the size", name, err)
 		}
 	}
 }
 
-func TestClaims(t *testing.T) {
+func TestClaimsAreMappedFromAttributes(t *testing.T) {
 	t.Parallel()
 	const oid = "urn:oid:0.9.2342.19200300.100.1.3"
 	for name, test := range map[string]struct {
 		spec       resource.SAML
 		attributes string
 		format     string
-		want       string // of the claims, or of the error
+		want       string // part of the expected claims or error
 	}{
 		"an e-mail address as the NameID": {want: `"email":"` + ana + `"`},
 		"the names of LDAP":               {attributes: attribute(oid, "a@b.example"), want: `"email":"a@b.example"`},
@@ -420,26 +430,29 @@ func TestClaims(t *testing.T) {
 			if test.format != "" {
 				f.format = test.format
 			}
+
 			answer, err := f.mesh.Read(f.provider, encode(t, f.signedAssertion()), requestID)
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			got, err := answer.Claims(&test.spec)
 			if err != nil {
 				got = []byte(err.Error())
 			}
 			if !strings.Contains(string(got), test.want) {
-				t.Errorf("%s, want %s", got, test.want)
+				t.Errorf("claims or error = %s, want them to contain %s", got, test.want)
 			}
 		})
 	}
 }
 
-func TestMetadataThatUsersCouldNotSignInBy(t *testing.T) {
+func TestParseMetadataRejectsUnusableProviders(t *testing.T) {
 	t.Parallel()
 	c := newForger(t).key.Leaf
 	one, two := metadata("https://a.example", c), metadata("https://b.example", c)
 	both := `<EntitiesDescriptor xmlns="urn:oasis:names:tc:SAML:2.0:metadata">` + one + two + `</EntitiesDescriptor>`
+
 	for name, test := range map[string]struct{ text, entityID, want string }{
 		"one":                   {one, "", ""},
 		"one of several":        {both, "https://b.example", ""},
@@ -454,30 +467,32 @@ func TestMetadataThatUsersCouldNotSignInBy(t *testing.T) {
 		p, err := saml.ParseMetadata([]byte(test.text), test.entityID)
 		if test.want == "" && (err != nil || test.entityID != "" && p.EntityID() != test.entityID) ||
 			test.want != "" && (err == nil || !strings.Contains(err.Error(), test.want)) {
-			t.Errorf("%s: %v, want %q", name, err, test.want)
+			t.Errorf("%s: ParseMetadata: got error %v, want %q (empty means that the provider is found)", name, err, test.want)
 		}
 	}
 }
 
-func TestTheMeshsMetadataHasTheNextCertificateToo(t *testing.T) {
+func TestMeshMetadataListsCurrentAndNextCertificate(t *testing.T) {
 	t.Parallel()
 	f := newForger(t)
 	text, err := f.mesh.Metadata()
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for _, key := range keys()[1:] {
 		c := base64.StdEncoding.EncodeToString(pair(t, key).Leaf.Raw)
 		if n := strings.Count(string(text), c); n != 2 {
-			t.Errorf("a certificate is there %d times, want 2: to sign and to encrypt", n)
+			t.Errorf("a certificate appears %d times in the metadata, want 2: for signing and for encryption", n)
 		}
 	}
 }
 
-func TestAKeyThatCannotBeUsedIsRefused(t *testing.T) {
+func TestParseKeyRequiresKeyWithMatchingCertificate(t *testing.T) {
 	t.Parallel()
 	private, certificate, _ := strings.Cut(string(keys()[0]), "-----BEGIN CERTIFICATE-----")
 	_, other, _ := strings.Cut(string(keys()[1]), "-----BEGIN CERTIFICATE-----")
+
 	for name, test := range map[string]struct{ text, want string }{
 		"as it is made":         {string(keys()[0]), ""},
 		"the certificate first": {"-----BEGIN CERTIFICATE-----" + certificate + private, ""},
@@ -487,13 +502,13 @@ func TestAKeyThatCannotBeUsedIsRefused(t *testing.T) {
 	} {
 		if _, err := saml.ParseKey([]byte(test.text)); test.want == "" && err != nil ||
 			test.want != "" && (err == nil || !strings.Contains(err.Error(), test.want)) {
-			t.Errorf("%s: %v, want %q", name, err, test.want)
+			t.Errorf("%s: ParseKey: got error %v, want %q (empty means no error)", name, err, test.want)
 		}
 	}
 }
 
-// message is deflated, as in an address.
-func message(t testing.TB, text string) string {
+// redirectMessage deflates and base64-encodes text, as the HTTP-Redirect binding does for a URL.
+func redirectMessage(t testing.TB, text string) string {
 	t.Helper()
 	var out bytes.Buffer
 	w, err := flate.NewWriter(&out, flate.BestCompression)
@@ -509,11 +524,12 @@ func message(t testing.TB, text string) string {
 	return base64.StdEncoding.EncodeToString(out.Bytes())
 }
 
-func TestAnAnswerToASignOut(t *testing.T) {
+func TestEndedReportsSuccessfulLogoutResponse(t *testing.T) {
 	t.Parallel()
 	const response = `<samlp:LogoutResponse xmlns:samlp="urn:oasis:names:tc:SAML:2.0:protocol">` +
 		`<Issuer xmlns="urn:oasis:names:tc:SAML:2.0:assertion">https://idp.example.com</Issuer><samlp:Status>` +
 		`<samlp:StatusCode Value="urn:oasis:names:tc:SAML:2.0:status:Success"/></samlp:Status></samlp:LogoutResponse>`
+
 	for name, test := range map[string]struct {
 		text string
 		want bool
@@ -522,22 +538,25 @@ func TestAnAnswerToASignOut(t *testing.T) {
 		"not done": {strings.Replace(response, "Success", "Responder", 1), false},
 		"a bomb":   {response + strings.Repeat(" ", 1<<20), false},
 	} {
-		if got := saml.Ended(message(t, test.text)); got != test.want {
-			t.Errorf("%s: %v", name, got)
+		if got := saml.Ended(redirectMessage(t, test.text)); got != test.want {
+			t.Errorf("%s: Ended = %v, want %v", name, got, test.want)
 		}
 		if got := saml.Ended(base64.StdEncoding.EncodeToString([]byte(test.text))); got != test.want {
-			t.Errorf("%s, in a form: %v", name, got)
+			t.Errorf("%s: Ended with form encoding = %v, want %v", name, got, test.want)
 		}
+
 		f := newForger(t)
-		query := url.Values{"SAMLRequest": {message(t, test.text)}}.Encode()
+		query := url.Values{"SAMLRequest": {redirectMessage(t, test.text)}}.Encode()
 		if _, err := f.mesh.ReadSignOut(f.provider, query); err == nil ||
 			strings.Contains(err.Error(), "too long") != (name == "a bomb") {
-			t.Errorf("%s, as a request: %v", name, err)
+			t.Errorf("%s: ReadSignOut: got error %v, want an error, with \"too long\" only for the decompression bomb",
+				name, err)
 		}
 	}
 }
 
-// FuzzAnswers reads what anybody can send, and believes none of it.
+// FuzzAnswers passes arbitrary input to every SAML parser. No input may sign in another user, or sign out
+// anyone.
 func FuzzAnswers(f *testing.F) {
 	forger := newForger(f)
 	text, err := etree.NewDocumentWithRoot(forger.signedAssertion()).WriteToBytes()
@@ -546,20 +565,23 @@ func FuzzAnswers(f *testing.F) {
 	}
 	f.Add(text)
 	f.Add([]byte(metadata("https://a.example", forger.key.Leaf)))
+
 	f.Fuzz(func(t *testing.T, text []byte) {
 		encoded := base64.StdEncoding.EncodeToString(text)
 		if answer, err := forger.mesh.Read(forger.provider, encoded, requestID); err == nil &&
 			answer.Session.NameID != ana {
-			t.Errorf("signed in as %q", answer.Session.NameID)
+			t.Errorf("Read accepted the forged NameID %q", answer.Session.NameID)
 		}
+
 		_ = saml.Issuer(encoded)
 		_ = saml.Ended(encoded)
-		query := url.Values{"SAMLRequest": {message(t, string(text))}}.Encode()
+
+		query := url.Values{"SAMLRequest": {redirectMessage(t, string(text))}}.Encode()
 		if asked, err := forger.mesh.ReadSignOut(forger.provider, query); err == nil {
-			t.Errorf("a stranger signs out %q", asked.NameID)
+			t.Errorf("ReadSignOut accepted an unauthenticated sign-out of %q", asked.NameID)
 		}
 		if asked, err := forger.mesh.ReadSignOutForm(forger.provider, encoded); err == nil {
-			t.Errorf("a stranger signs out %q by a form", asked.NameID)
+			t.Errorf("ReadSignOutForm accepted an unauthenticated sign-out of %q", asked.NameID)
 		}
 		_, _ = saml.ParseMetadata(text, "")
 	})

@@ -15,22 +15,23 @@ import (
 	"github.com/iapmesh/iapmesh/node/secretstore"
 )
 
-// secretsManager is one secret of AWS Secrets Manager, by its JSON 1.1 protocol.
+// secretsManager is a fake AWS Secrets Manager with one secret. It speaks the JSON 1.1 protocol.
 type secretsManager struct {
-	versions map[string]string // by id
-	refuse   map[string]string // error code, by operation
-	busy     int
-	lag      int // reads that do not see a new version yet
-	spoil    bool
+	versions          map[string]string // secret values by version ID
+	refuse            map[string]string // the error code to return, by operation
+	busy              int
+	lag               int // the number of reads that do not see a new version yet
+	returnsWrongValue bool
 }
 
-func (m *secretsManager) serve(w http.ResponseWriter, _ int, r seen) {
+func (m *secretsManager) serve(w http.ResponseWriter, _ int, r recordedRequest) {
 	w.Header().Set("Content-Type", "application/x-amz-json-1.1")
 	operation := strings.TrimPrefix(r.header.Get("X-Amz-Target"), "secretsmanager.")
 	refuse := func(status int, code, message string) {
 		w.WriteHeader(status)
 		_ = json.NewEncoder(w).Encode(map[string]string{"__type": code, "Message": message})
 	}
+
 	auth := r.header.Get("Authorization")
 	switch {
 	case m.busy > 0:
@@ -45,6 +46,7 @@ func (m *secretsManager) serve(w http.ResponseWriter, _ int, r seen) {
 		refuse(http.StatusBadRequest, m.refuse[operation], "refused: "+r.body)
 		return
 	}
+
 	var req struct {
 		SecretID     string `json:"SecretId"`
 		SecretString string
@@ -55,6 +57,7 @@ func (m *secretsManager) serve(w http.ResponseWriter, _ int, r seen) {
 		refuse(http.StatusBadRequest, "InvalidRequestException", "no such request")
 		return
 	}
+
 	answer := map[string]any{"ARN": "arn:aws:secretsmanager:eu-west-1:1:secret:iapmesh/edge-a",
 		"Name": req.SecretID, "VersionStages": []string{"AWSCURRENT"}}
 	switch operation {
@@ -75,7 +78,7 @@ func (m *secretsManager) serve(w http.ResponseWriter, _ int, r seen) {
 			return
 		}
 		answer["VersionId"], answer["SecretString"] = req.VersionID, m.versions[req.VersionID]
-		if m.spoil {
+		if m.returnsWrongValue {
 			answer["SecretString"] = "another"
 		}
 	default:
@@ -85,7 +88,7 @@ func (m *secretsManager) serve(w http.ResponseWriter, _ int, r seen) {
 	_ = json.NewEncoder(w).Encode(answer)
 }
 
-// awsEnvironment gives the SDK credentials, and nothing of the machine's own.
+// awsEnvironment gives the AWS SDK test credentials, and hides the machine's own AWS configuration.
 func awsEnvironment(t *testing.T) {
 	t.Helper()
 	none := filepath.Join(t.TempDir(), "none")
@@ -99,7 +102,7 @@ func awsEnvironment(t *testing.T) {
 	}
 }
 
-func TestAWSSecretsManagerKeepsAKey(t *testing.T) {
+func TestAWSSecretsManagerStoresKey(t *testing.T) {
 	awsEnvironment(t)
 	for name, m := range map[string]*secretsManager{
 		"and gives it back":              {},
@@ -113,15 +116,17 @@ func TestAWSSecretsManagerKeepsAKey(t *testing.T) {
 			secret := newSecret(t)
 			store := newSecretStore(t,
 				secretstore.Config{AWS: secretstore.AWS{SecretID: "iapmesh/edge", Region: "eu-west-1", Endpoint: s.URL, CAFile: ca}})
-			for range 2 { // an answer may have been lost
+
+			for range 2 { // Put must be idempotent, because a response may be lost
 				must.Do(t, store.Put(t.Context(), secret))
 			}
+
 			if len(m.versions) != 1 {
-				t.Errorf("%d versions of one key", len(m.versions))
+				t.Errorf("secret versions after storing one key twice = %d, want 1", len(m.versions))
 			}
 			for _, v := range m.versions {
 				if v != secret.String() {
-					t.Error("it keeps another thing")
+					t.Error("the stored value differs from the secret")
 				}
 			}
 			s.onlyInBodies(t, secret)
@@ -129,7 +134,7 @@ func TestAWSSecretsManagerKeepsAKey(t *testing.T) {
 	}
 }
 
-func TestAWSSecretsManagerThatDoesNotKeepAKey(t *testing.T) {
+func TestAWSSecretsManagerReportsFailures(t *testing.T) {
 	awsEnvironment(t)
 	for name, tc := range map[string]struct {
 		m        *secretsManager
@@ -140,7 +145,7 @@ func TestAWSSecretsManagerThatDoesNotKeepAKey(t *testing.T) {
 		"no permission":            {&secretsManager{refuse: map[string]string{"PutSecretValue": "AccessDeniedException"}}, fault.Denied, "not shown, because it contains the key"},
 		"never visible":            {&secretsManager{lag: 100}, fault.Unavailable, "cannot be read yet"},
 		"busy":                     {&secretsManager{busy: 100}, fault.Unavailable, "InternalServiceError"},
-		"another thing comes back": {&secretsManager{spoil: true}, fault.Unavailable, "a different value than was written"},
+		"another thing comes back": {&secretsManager{returnsWrongValue: true}, fault.Unavailable, "a different value than was written"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			tc.m.versions = map[string]string{}
@@ -150,6 +155,7 @@ func TestAWSSecretsManagerThatDoesNotKeepAKey(t *testing.T) {
 			wantError(t, name, err, tc.kind, tc.wantText, secret)
 		})
 	}
+
 	t.Run("no credentials", func(t *testing.T) {
 		t.Setenv("AWS_ACCESS_KEY_ID", "")
 		t.Setenv("AWS_SECRET_ACCESS_KEY", "")
@@ -157,8 +163,8 @@ func TestAWSSecretsManagerThatDoesNotKeepAKey(t *testing.T) {
 		err := newSecretStore(t, secretstore.Config{AWS: secretstore.AWS{SecretID: "iapmesh/edge", Region: "eu-west-1",
 			Endpoint: s.URL}}).Put(t.Context(), secret)
 		wantError(t, "no credentials", err, fault.Unavailable, "credentials", secret)
-		if holds(fmt.Sprint(s.requests()), secret) {
-			t.Error("the secret was sent without a signature")
+		if containsSecret(fmt.Sprint(s.requests()), secret) {
+			t.Error("the secret was sent although there are no credentials to sign the request")
 		}
 	})
 }

@@ -25,22 +25,23 @@ import (
 
 const gcpName = "projects/p/secrets/edge"
 
-// gcpSecrets is one secret of Google Secret Manager, by its REST API.
+// gcpSecrets is a fake Google Secret Manager with one secret. It speaks the REST API.
 type gcpSecrets struct {
-	versions []string
-	refuse   map[string]int // status, by addVersion and access
-	busy     int
-	spoil    bool
-	damage   bool // the checksum that comes back is another
+	versions             []string
+	refuse               map[string]int // the HTTP status to return, by verb (addVersion or access)
+	busy                 int
+	returnsWrongValue    bool
+	returnsWrongChecksum bool
 }
 
-func (g *gcpSecrets) serve(w http.ResponseWriter, _ int, r seen) {
+func (g *gcpSecrets) serve(w http.ResponseWriter, _ int, r recordedRequest) {
 	w.Header().Set("Content-Type", "application/json")
 	refuse := func(code int, status, message string) {
 		w.WriteHeader(code)
 		_ = json.NewEncoder(w).Encode(map[string]any{"error": map[string]any{"code": code, "message": message,
 			"status": status}})
 	}
+
 	path, _, _ := strings.Cut(strings.TrimPrefix(r.path, "/v1/"), "?")
 	name, verb, _ := strings.Cut(path, ":")
 	switch {
@@ -74,11 +75,11 @@ func (g *gcpSecrets) serve(w http.ResponseWriter, _ int, r seen) {
 			return
 		}
 		data := g.versions[n-1]
-		if g.spoil {
+		if g.returnsWrongValue {
 			data = "another"
 		}
 		sum := castagnoli([]byte(data))
-		if g.damage {
+		if g.returnsWrongChecksum {
 			sum = "1"
 		}
 		_ = json.NewEncoder(w).Encode(map[string]any{
@@ -94,18 +95,20 @@ func castagnoli(data []byte) string {
 	return strconv.FormatUint(uint64(crc32.Checksum(data, crc32.MakeTable(crc32.Castagnoli))), 10)
 }
 
-// gcpEnvironment gives the SDK a service account whose tokens come from a server of the test.
+// gcpEnvironment gives the Google SDK a service account whose tokens come from a test server.
 func gcpEnvironment(t *testing.T) {
 	t.Helper()
 	key, err := rsa.GenerateKey(rand.Reader, 2048)
 	must.Do(t, err)
 	der, err := x509.MarshalPKCS8PrivateKey(key)
 	must.Do(t, err)
-	tokens := serve(t, func(w http.ResponseWriter, _ int, _ seen) {
+
+	tokens := serve(t, func(w http.ResponseWriter, _ int, _ recordedRequest) {
 		w.Header().Set("Content-Type", "application/json")
 		_ = json.NewEncoder(w).Encode(map[string]any{"access_token": "test-token", "token_type": "Bearer",
 			"expires_in": 3600})
 	})
+
 	account, err := json.Marshal(map[string]string{
 		"type": "service_account", "project_id": "p", "private_key_id": "1",
 		"client_email": "rotator@p.iam.gserviceaccount.com", "client_id": "1",
@@ -113,16 +116,17 @@ func gcpEnvironment(t *testing.T) {
 		"token_uri":   tokens.URL,
 	})
 	must.Do(t, err)
+
 	file := filepath.Join(t.TempDir(), "account.json")
 	must.Do(t, os.WriteFile(file, account, 0o600))
 	t.Setenv("GOOGLE_APPLICATION_CREDENTIALS", file)
 }
 
-func TestGoogleSecretManagerKeepsAKey(t *testing.T) {
+func TestGoogleSecretManagerStoresKey(t *testing.T) {
 	gcpEnvironment(t)
 	for name, tc := range map[string]struct {
 		g    gcpSecrets
-		want int // versions, after putting the key twice
+		want int // the number of versions after storing the key twice
 	}{
 		"for the first time":           {gcpSecrets{}, 1},
 		"after others":                 {gcpSecrets{versions: []string{"old"}}, 2},
@@ -134,18 +138,20 @@ func TestGoogleSecretManagerKeepsAKey(t *testing.T) {
 			s, ca := serveTLS(t, g.serve)
 			secret := newSecret(t)
 			store := newSecretStore(t, secretstore.Config{GCP: secretstore.GCP{Secret: gcpName, Endpoint: s.URL, CAFile: ca}})
+
 			for range 2 {
 				must.Do(t, store.Put(t.Context(), secret))
 			}
+
 			if len(g.versions) != tc.want || g.versions[len(g.versions)-1] != secret.String() {
-				t.Errorf("%d versions, want %d, the last the key", len(g.versions), tc.want)
+				t.Errorf("secret versions = %d, want %d, with the key as the latest", len(g.versions), tc.want)
 			}
 			s.onlyInBodies(t, secret)
 		})
 	}
 }
 
-func TestGoogleSecretManagerThatDoesNotKeepAKey(t *testing.T) {
+func TestGoogleSecretManagerReportsFailures(t *testing.T) {
 	gcpEnvironment(t)
 	for name, tc := range map[string]struct {
 		g        gcpSecrets
@@ -156,8 +162,8 @@ func TestGoogleSecretManagerThatDoesNotKeepAKey(t *testing.T) {
 			fault.Invalid, "create it first"},
 		"no permission": {gcpSecrets{refuse: map[string]int{"addVersion": http.StatusForbidden}},
 			fault.Denied, "not shown, because it contains the key"},
-		"another thing comes back": {gcpSecrets{spoil: true}, fault.Unavailable, "a different value than was written"},
-		"it comes back damaged":    {gcpSecrets{damage: true}, fault.Unavailable, "a different value than was written"},
+		"another thing comes back": {gcpSecrets{returnsWrongValue: true}, fault.Unavailable, "a different value than was written"},
+		"it comes back damaged":    {gcpSecrets{returnsWrongChecksum: true}, fault.Unavailable, "a different value than was written"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			g, secret := tc.g, newSecret(t)
@@ -167,6 +173,7 @@ func TestGoogleSecretManagerThatDoesNotKeepAKey(t *testing.T) {
 			wantError(t, name, err, tc.kind, tc.wantText, secret)
 		})
 	}
+
 	t.Run("no credentials", func(t *testing.T) {
 		t.Setenv("GOOGLE_APPLICATION_CREDENTIALS", filepath.Join(t.TempDir(), "none"))
 		secret := newSecret(t)

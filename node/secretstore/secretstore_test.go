@@ -25,7 +25,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/secretstore"
 )
 
-// newSecret is a key as a rotation makes it.
+// newSecret generates a provisioning secret, as a rotation does.
 func newSecret(t testing.TB) keyring.ProvisioningSecret {
 	t.Helper()
 	var pin [32]byte
@@ -42,21 +42,21 @@ func newSecretStore(t testing.TB, c secretstore.Config) secretstore.Store {
 	return s
 }
 
-// wantError checks an error's kind and text, and that it quotes nothing of the secret.
+// wantError checks an error's kind and text, and that it contains no part of the secret.
 func wantError(
 	t testing.TB, what string, err error, kind fault.Kind, wantText string, secret keyring.ProvisioningSecret,
 ) {
 	t.Helper()
 	if !fault.Is(err, kind) || !strings.Contains(fmt.Sprint(err), wantText) {
-		t.Errorf("%s: %v (%v), want %v with %q", what, err, fault.KindOf(err), kind, wantText)
+		t.Errorf("%s: got error %v (kind %v), want kind %v with %q", what, err, fault.KindOf(err), kind, wantText)
 	}
-	if holds(fmt.Sprint(err), secret) {
-		t.Errorf("%s: the error holds the secret", what)
+	if containsSecret(fmt.Sprint(err), secret) {
+		t.Errorf("%s: the error contains the secret", what)
 	}
 }
 
-// holds reports whether a text holds the secret, plain or encoded, or a good part of it.
-func holds(text string, secret keyring.ProvisioningSecret) bool {
+// containsSecret reports whether text contains the secret or a large part of it, in plain or encoded form.
+func containsSecret(text string, secret keyring.ProvisioningSecret) bool {
 	whole := secret.String()
 	body := whole[len("iapk_")+17:]
 	for _, form := range []string{body[:20], body[len(body)-20:], hex.EncodeToString([]byte(whole))[20:],
@@ -68,22 +68,22 @@ func holds(text string, secret keyring.ProvisioningSecret) bool {
 	return false
 }
 
-// seen is a request as it arrived.
-type seen struct {
+// recordedRequest is a request as the test server received it.
+type recordedRequest struct {
 	method, path string
 	header       http.Header
 	body         string
 }
 
-// server answers by a function, and remembers what was asked.
+// server is an HTTP test server that records requests and responds by calling answer.
 type server struct {
 	*httptest.Server
 	mu     sync.Mutex
-	seen   []seen                                     // guarded by mu
-	answer func(w http.ResponseWriter, n int, r seen) // n counts from 0
+	seen   []recordedRequest                                     // guarded by mu
+	answer func(w http.ResponseWriter, n int, r recordedRequest) // n is the number of earlier requests
 }
 
-func serve(t testing.TB, answer func(w http.ResponseWriter, n int, r seen)) *server {
+func serve(t testing.TB, answer func(w http.ResponseWriter, n int, r recordedRequest)) *server {
 	t.Helper()
 	s := &server{answer: answer}
 	s.Server = httptest.NewServer(s)
@@ -91,8 +91,9 @@ func serve(t testing.TB, answer func(w http.ResponseWriter, n int, r seen)) *ser
 	return s
 }
 
-// serveTLS is serve over TLS, with the file that holds its root.
-func serveTLS(t testing.TB, answer func(w http.ResponseWriter, n int, r seen)) (*server, string) {
+// serveTLS is like serve, but uses TLS. It also returns the path of a file with the server's CA
+// certificate.
+func serveTLS(t testing.TB, answer func(w http.ResponseWriter, n int, r recordedRequest)) (*server, string) {
 	t.Helper()
 	s := &server{answer: answer}
 	s.Server = httptest.NewTLSServer(s)
@@ -107,73 +108,78 @@ func (s *server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	body, _ := io.ReadAll(r.Body)
 	s.mu.Lock()
 	n := len(s.seen)
-	got := seen{r.Method, r.URL.RequestURI(), r.Header, string(body)}
+	got := recordedRequest{r.Method, r.URL.RequestURI(), r.Header, string(body)}
 	s.seen = append(s.seen, got)
 	s.mu.Unlock()
 	s.answer(w, n, got)
 }
 
-func (s *server) requests() []seen {
+func (s *server) requests() []recordedRequest {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return append([]seen(nil), s.seen...)
+	return append([]recordedRequest(nil), s.seen...)
 }
 
 // onlyInBodies checks that no request carries the secret anywhere but in its body.
 func (s *server) onlyInBodies(t testing.TB, secret keyring.ProvisioningSecret) {
 	t.Helper()
 	for _, r := range s.requests() {
-		if holds(r.path, secret) || holds(fmt.Sprint(r.header), secret) {
-			t.Errorf("%s %s: the secret is in the address or the header", r.method, r.path)
+		if containsSecret(r.path, secret) || containsSecret(fmt.Sprint(r.header), secret) {
+			t.Errorf("%s %s: the secret appears in the URL or a header, want it only in the body", r.method, r.path)
 		}
 	}
 }
 
-func TestAFileIsReplacedWhole(t *testing.T) {
+func TestFileStoreReplacesContentAndRestrictsMode(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	path := filepath.Join(dir, "edge.key")
 	must.Do(t, os.WriteFile(path, []byte("the old key\n"), 0o644))
 	s, secret := newSecretStore(t, secretstore.Config{File: path}), newSecret(t)
-	for range 2 { // the second time, nothing changes
+
+	for range 2 { // the second Put must change nothing
 		must.Do(t, s.Put(t.Context(), secret))
 	}
+
 	data, err := os.ReadFile(path)
 	must.Do(t, err)
 	info, err := os.Stat(path)
 	must.Do(t, err)
 	if string(data) != secret.String()+"\n" || info.Mode().Perm() != 0o600 {
-		t.Errorf("%d bytes, mode %o", len(data), info.Mode().Perm())
+		t.Errorf("the file has %d bytes and mode %o, want the secret plus a newline, and mode 600",
+			len(data), info.Mode().Perm())
 	}
 	if entries, _ := os.ReadDir(dir); len(entries) != 1 {
-		t.Errorf("left behind: %v", entries)
+		t.Errorf("directory entries = %v, want only the key file", entries)
 	}
 }
 
-func TestAFileThatCannotBeReplacedStaysAsItIs(t *testing.T) {
+func TestFileStoreRefusesUnwritableTargets(t *testing.T) {
 	t.Parallel()
 	dir, secret := t.TempDir(), newSecret(t)
 	must.Do(t, os.Mkdir(filepath.Join(dir, "directory"), 0o700))
 	must.Do(t, os.WriteFile(filepath.Join(dir, "target"), []byte("old"), 0o600))
 	must.Do(t, os.Symlink(filepath.Join(dir, "target"), filepath.Join(dir, "link")))
+
 	for name, wantText := range map[string]string{"directory": "not a regular file", "link": "not a regular file",
 		"none/edge.key": "no such file"} {
 		err := newSecretStore(t, secretstore.Config{File: filepath.Join(dir, name)}).Put(t.Context(), secret)
 		wantError(t, name, err, fault.Unavailable, wantText, secret)
 	}
+
 	if data, _ := os.ReadFile(filepath.Join(dir, "target")); string(data) != "old" {
-		t.Error("it was written through a link")
+		t.Error("the symlink's target was overwritten, want it unchanged")
 	}
 }
 
-// script is a command that runs a shell's text. It is no file that is written first: while another test
-// forks, a child may hold such a file open for writing, and nobody can execute it then.
+// script returns a command that runs body with sh -c. It avoids writing a script file, because a child
+// forked by another test may hold that file open for writing, and executing it would then fail.
 func script(body string, args ...string) []string {
 	return append([]string{"/bin/sh", "-c", body, "store-key"}, args...)
 }
 
-func TestACommandGetsTheSecretOnItsInputAndNowhereElse(t *testing.T) {
-	t.Setenv("IAPMESH_TEST_JOIN_KEY", "iapk_somebody's") // a node may have joined by such a variable
+func TestCommandStorePassesSecretOnlyOnStdin(t *testing.T) {
+	t.Setenv("IAPMESH_TEST_JOIN_KEY", "iapk_somebody's") // a node may have joined with a key from such a variable
 	t.Setenv("IAPMESH_TEST_REGION", "eu-west")
 	dir, secret := t.TempDir(), newSecret(t)
 	s := newSecretStore(t, secretstore.Config{Command: script(`
@@ -181,6 +187,7 @@ cat > "$1/stdin"
 env > "$1/env"
 tr '\0' '\n' < /proc/$$/cmdline > "$1/cmdline"
 `, dir)})
+
 	must.Do(t, s.Put(t.Context(), secret))
 	got := map[string]string{}
 	for _, name := range []string{"stdin", "env", "cmdline"} {
@@ -188,18 +195,19 @@ tr '\0' '\n' < /proc/$$/cmdline > "$1/cmdline"
 		must.Do(t, err)
 		got[name] = string(data)
 	}
+
 	if got["stdin"] != secret.String()+"\n" {
-		t.Errorf("standard input has %d bytes", len(got["stdin"]))
+		t.Errorf("the command's stdin has %d bytes, want the secret plus a newline", len(got["stdin"]))
 	}
-	if holds(got["env"], secret) || holds(got["cmdline"], secret) || strings.Contains(got["env"], "iapk_") {
-		t.Error("a key is in the environment or among the arguments")
+	if containsSecret(got["env"], secret) || containsSecret(got["cmdline"], secret) || strings.Contains(got["env"], "iapk_") {
+		t.Error("a provisioning key appears in the command's environment or arguments")
 	}
 	if !strings.Contains(got["env"], "IAPMESH_TEST_REGION=eu-west") {
-		t.Error("the environment is not the node's")
+		t.Error("the command's environment lacks IAPMESH_TEST_REGION, want the node's environment inherited")
 	}
 }
 
-func TestWhatACommandPrintsIsNotRepeated(t *testing.T) {
+func TestCommandStoreErrorOmitsCommandOutput(t *testing.T) {
 	t.Parallel()
 	secret := newSecret(t)
 	for name, body := range map[string]string{"plain": "cat; exit 3", "encoded": "base64 >&2; exit 3",
@@ -207,12 +215,12 @@ func TestWhatACommandPrintsIsNotRepeated(t *testing.T) {
 		err := newSecretStore(t, secretstore.Config{Command: script(body)}).Put(t.Context(), secret)
 		wantError(t, name, err, fault.Unavailable, "exit status 3", secret)
 		if len(err.Error()) > 400 {
-			t.Errorf("%s: the error has %d bytes", name, len(err.Error()))
+			t.Errorf("%s: the error has %d bytes, want at most 400", name, len(err.Error()))
 		}
 	}
 }
 
-func TestACommandThatHangsIsEnded(t *testing.T) {
+func TestCommandStoreKillsHangingCommand(t *testing.T) {
 	t.Parallel()
 	dir, secret := t.TempDir(), newSecret(t)
 	s := newSecretStore(t, secretstore.Config{Command: script(`
@@ -220,34 +228,39 @@ sleep 600 & echo $! > "$1/child"
 echo $$ > "$1/ready"
 wait
 `, dir)})
+
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	failed := make(chan error, 1)
 	go func() { failed <- s.Put(ctx, secret) }()
+
 	read := func(name string) string {
 		data, _ := os.ReadFile(filepath.Join(dir, name))
 		return strings.TrimSpace(string(data))
 	}
-	waittest.Eventually(t, "the command to start", func() bool { return read("ready") != "" && read("child") != "" })
+	waittest.Eventually(t, "the command has started", func() bool { return read("ready") != "" && read("child") != "" })
+
 	cancel()
 	select {
 	case err := <-failed:
 		wantError(t, "cancelled", err, fault.Unavailable, "timed out", secret)
 	case <-time.After(patience):
-		t.Fatal("it is still waited for")
+		t.Fatal("Put did not return after its context was canceled")
 	}
-	waittest.Eventually(t, "its child to end", func() bool {
+
+	waittest.Eventually(t, "the command's child process has exited", func() bool {
 		stat, err := os.ReadFile("/proc/" + read("child") + "/stat")
-		// Or the number is another's by now.
+		// The PID may have been reused by another process, or the child may be a zombie.
 		return errors.Is(err, os.ErrNotExist) || err == nil &&
 			(!strings.Contains(string(stat), "(sleep)") || strings.Contains(string(stat), ") Z "))
 	})
 }
 
-// patience is far longer than anything here takes, and far shorter than what must be ended.
+// patience is far longer than any step of these tests takes, and far shorter than the sleep of the command
+// that must be killed.
 const patience = 2 * time.Minute
 
-func TestConfigurations(t *testing.T) {
+func TestConfigValidate(t *testing.T) {
 	t.Parallel()
 	vault := secretstore.Vault{Address: "https://vault.example.com", Mount: "secret", Path: "iapmesh/edge"}
 	vault.Token.File = "/run/token"
@@ -257,9 +270,10 @@ func TestConfigurations(t *testing.T) {
 		return secretstore.Config{Vault: v}
 	}
 	aws := secretstore.AWS{SecretID: "iapmesh/edge", Region: "eu-west-1"}
+
 	for name, tc := range map[string]struct {
 		c        secretstore.Config
-		wantText string // empty: valid
+		wantText string // empty if the configuration is valid
 	}{
 		"a file":    {secretstore.Config{File: "/etc/edge.key"}, ""},
 		"a command": {secretstore.Config{Command: []string{"/bin/store", "edge"}}, ""},
@@ -292,20 +306,22 @@ func TestConfigurations(t *testing.T) {
 		err := tc.c.Validate("rotate[0].secret_store")
 		switch {
 		case tc.wantText == "" && err != nil:
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: Validate: got error %v, want none", name, err)
 		case tc.wantText != "" && (err == nil || !strings.HasPrefix(err.Error(), "rotate[0].secret_store") ||
 			!strings.Contains(err.Error(), tc.wantText)):
-			t.Errorf("%s: %v, want %q", name, err, tc.wantText)
+			t.Errorf("%s: Validate: got error %v, want one that starts with the field path and contains %q",
+				name, err, tc.wantText)
 		case err != nil && strings.Contains(err.Error(), "s3cret"):
-			t.Errorf("%s: the error quotes a password", name)
+			t.Errorf("%s: the error contains the password", name)
 		}
+
 		if _, err := secretstore.New(tc.c); (err == nil) != (tc.wantText == "") {
-			t.Errorf("%s: New says %v", name, err)
+			t.Errorf("%s: New: got error %v, want it to agree with Validate", name, err)
 		}
 	}
 }
 
-func TestWhatAMachineLacks(t *testing.T) {
+func TestConfigCheckReportsMissingOrUnusableFiles(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	write := func(name string, mode os.FileMode) string {
@@ -318,6 +334,7 @@ func TestWhatAMachineLacks(t *testing.T) {
 		c.Vault.Token.File = token
 		return c
 	}
+
 	for name, tc := range map[string]struct {
 		c        secretstore.Config
 		wantText string
@@ -337,7 +354,7 @@ func TestWhatAMachineLacks(t *testing.T) {
 	} {
 		err := tc.c.Check("secret_store")
 		if tc.wantText == "" && err != nil || tc.wantText != "" && (err == nil || !strings.Contains(err.Error(), tc.wantText)) {
-			t.Errorf("%s: %v, want %q", name, err, tc.wantText)
+			t.Errorf("%s: Check: got error %v, want %q (empty means no error)", name, err, tc.wantText)
 		}
 	}
 }

@@ -15,12 +15,12 @@ import (
 	"github.com/iapmesh/iapmesh/node/service"
 )
 
-func job(p *platform, claims string) string {
+func jobServiceYAML(p *platform, claims string) string {
 	return "kind: Service\nname: job\ntokens:\n- issuer: https://id.example.com\n  claims: {" + claims +
 		"}\n  keys: '" + p.keys() + "'\n"
 }
 
-func TestAudiencesThatAServiceNames(t *testing.T) {
+func TestTokenAudienceDeterminesAcceptingHosts(t *testing.T) {
 	t.Parallel()
 	p := newPlatform(t, "key")
 	for _, tc := range []struct{ named, audience, countsOn string }{
@@ -43,9 +43,10 @@ func TestAudiencesThatAServiceNames(t *testing.T) {
 		if tc.named != "" {
 			claims += ", aud: " + tc.named
 		}
-		m := newMesh(t, job(p, claims))
+		m := newMesh(t, jobServiceYAML(p, claims))
 		v := m.verifier()
-		token := p.sign(with(t, m.now, `{"iss": "https://id.example.com", "sub": "job", "aud": `+tc.audience+`}`, nil))
+		token := p.sign(claimsAt(t, m.now, `{"iss": "https://id.example.com", "sub": "job", "aud": `+tc.audience+`}`, nil))
+
 		var got []string
 		for _, name := range []string{"shop", "pay"} {
 			if _, err := m.verify(v, name+".example.com", token); err == nil {
@@ -53,29 +54,30 @@ func TestAudiencesThatAServiceNames(t *testing.T) {
 			}
 		}
 		if strings.Join(got, " ") != tc.countsOn {
-			t.Errorf("claims {%s}: a token for %s counts on %q, want %q", claims, tc.audience, got, tc.countsOn)
+			t.Errorf("claims {%s}: a token for %s is accepted on %q, want %q", claims, tc.audience, got, tc.countsOn)
 		}
 	}
 }
 
-func TestAnOpenCallEndsWhenItsAudienceIsRemoved(t *testing.T) {
+func TestOpenCallEndsWhenAudienceIsRemoved(t *testing.T) {
 	t.Parallel()
 	p := newPlatform(t, "key")
-	m := newMesh(t, job(p, "sub: job, aud: shop"))
+	m := newMesh(t, jobServiceYAML(p, "sub: job, aud: shop"))
 	v := m.verifier()
-	s, err := m.verify(v, host, p.sign(with(t, m.now, `{"iss":"https://id.example.com","sub":"job","aud":"shop"}`, nil)))
+	s, err := m.verify(v, host, p.sign(claimsAt(t, m.now, `{"iss":"https://id.example.com","sub":"job","aud":"shop"}`, nil)))
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for claims, holds := range map[string]bool{"sub: job, aud: [shop, x]": true, "sub: job": false} {
-		m.apply(job(p, claims))
+		m.apply(jobServiceYAML(p, claims))
 		if err := v.Holds(m.view, s); (err == nil) != holds {
-			t.Errorf("{%s}: %v", claims, err)
+			t.Errorf("Holds with claims {%s}: got error %v, want the call to continue: %v", claims, err, holds)
 		}
 	}
 }
 
-func TestCheckWarnsOfClaims(t *testing.T) {
+func TestCheckWarnsAboutQuestionableClaims(t *testing.T) {
 	t.Parallel()
 	p := newPlatform(t, "key")
 	for claims, want := range map[string]string{
@@ -84,9 +86,9 @@ func TestCheckWarnsOfClaims(t *testing.T) {
 		"aud: 'api://shop'":                                           "restrict whose tokens are accepted",
 		"sub: job, iss: 'https://sts.example.com'":                    "tokens[0].claims.iss",
 	} {
-		got := strings.Join(service.Check(t.Context(), newMesh(t, job(p, claims)).config.Services["job"]), "\n")
+		got := strings.Join(service.Check(t.Context(), newMesh(t, jobServiceYAML(p, claims)).config.Services["job"]), "\n")
 		if (got == "") != (want == "") || !strings.Contains(got, want) {
-			t.Errorf("{%s}: %q, want %q", claims, got, want)
+			t.Errorf("Check with claims {%s} = %q, want %q", claims, got, want)
 		}
 	}
 }
@@ -100,6 +102,7 @@ func TestMinimalJWTSVID(t *testing.T) {
 			`"keys":[`, `"keys":[{"use":"jwt-svid","kty":"AKP"},`).Replace(p.keys()))
 	}))
 	defer bundle.Close()
+
 	m := newMesh(t, fmt.Sprintf("kind: Service\nname: job\ntokens:\n- {spiffe: 'spiffe://example.com/job', "+
 		"keys_url: %q, ca: %q}\n", bundle.URL,
 		pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: bundle.Certificate().Raw})))
@@ -109,16 +112,19 @@ func TestMinimalJWTSVID(t *testing.T) {
 			`{"sub": "spiffe://example.com/job", "aud": "https://%s", "exp": %d}`, host, m.clock().Unix()+300)))
 		return err
 	}
+
 	if err := verify(); err != nil {
 		t.Fatal(err)
 	}
+
 	m.revoke("service/job", m.clock(), false)
 	m.later(23 * time.Hour)
 	if err := verify(); err == nil || !strings.Contains(err.Error(), "has no iat") {
-		t.Errorf("a token that may be from before the revocation: %v", err)
+		t.Errorf("token without iat, 23 hours after a revocation: got error %v, want \"has no iat\"", err)
 	}
+
 	m.later(time.Hour)
 	if err := verify(); err != nil {
-		t.Errorf("a day after the revocation: %v", err)
+		t.Errorf("token without iat, a day after the revocation: got error %v, want none", err)
 	}
 }

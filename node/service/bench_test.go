@@ -9,7 +9,8 @@ import (
 	"testing"
 )
 
-// cpu reports the process's time, which a busy machine does not stretch as it does the wall's.
+// cpu starts to measure the process's CPU time, and returns a function that reports it. Unlike wall time,
+// CPU time does not grow on a busy machine.
 func cpu(b *testing.B) func() {
 	used := func() int64 {
 		var u syscall.Rusage
@@ -22,7 +23,8 @@ func cpu(b *testing.B) func() {
 	return func() { b.ReportMetric(float64(used()-before)/float64(b.N), "cpu-ns/op") }
 }
 
-// manyServices is a mesh with 500 services of GitHub, and a token of one, signed with RSA as GitHub does.
+// manyServices returns a platform that signs with RSA as GitHub does, a mesh with 500 GitHub services, and
+// the claims of one of those services.
 func manyServices(b *testing.B) (*platform, *mesh, string) {
 	b.Helper()
 	p := newPlatform(b, "key")
@@ -31,10 +33,11 @@ func manyServices(b *testing.B) (*platform, *mesh, string) {
 		b.Fatal(err)
 	}
 	p.key = key
+
 	var yaml strings.Builder
 	for i := range 500 {
 		yaml.WriteString("---\n" + strings.NewReplacer("name: deploy", fmt.Sprint("name: s", i), "octo-repo",
-			fmt.Sprint("repo-", i)).Replace(deploy("keys: '"+p.keys()+"'")))
+			fmt.Sprint("repo-", i)).Replace(deployServiceYAML("keys: '"+p.keys()+"'")))
 	}
 	m := newMesh(b, strings.TrimPrefix(yaml.String(), "---\n"))
 	return p, m, strings.ReplaceAll(gitHub, "octo-repo", "repo-250")
@@ -43,7 +46,7 @@ func manyServices(b *testing.B) (*platform, *mesh, string) {
 // Budget: at most 1 µs, as for a session token.
 func BenchmarkVerifyCached(b *testing.B) {
 	p, m, claims := manyServices(b)
-	v, token := m.verifier(), p.sign(with(b, m.now, claims, nil))
+	v, token := m.verifier(), p.sign(claimsAt(b, m.now, claims, nil))
 	b.ReportAllocs()
 	defer cpu(b)()
 	for b.Loop() {
@@ -53,13 +56,14 @@ func BenchmarkVerifyCached(b *testing.B) {
 	}
 }
 
-// The first request of a token: a job's, most of the time.
+// BenchmarkVerifyCold measures the first request with a token, which is the usual case for a CI job.
 func BenchmarkVerifyCold(b *testing.B) {
 	p, m, claims := manyServices(b)
 	v, tokens := m.verifier(), make([]string, 1000)
 	for i := range tokens {
-		tokens[i] = p.sign(with(b, m.now, claims, map[string]any{"run_id": i}))
+		tokens[i] = p.sign(claimsAt(b, m.now, claims, map[string]any{"run_id": i}))
 	}
+
 	i := 0
 	b.ReportAllocs()
 	defer cpu(b)()
@@ -73,16 +77,17 @@ func BenchmarkVerifyCold(b *testing.B) {
 	}
 }
 
-// What an application's own token costs.
+// BenchmarkVerifyNotOurs measures the cost of a token that is meant for the application.
 func BenchmarkVerifyNotOurs(b *testing.B) {
 	p, m, claims := manyServices(b)
 	v := m.verifier()
-	token := p.sign(with(b, m.now, claims, map[string]any{"iss": "https://id.example.com"}))
+	token := p.sign(claimsAt(b, m.now, claims, map[string]any{"iss": "https://id.example.com"}))
+
 	b.ReportAllocs()
 	defer cpu(b)()
 	for b.Loop() {
 		if _, err := m.verify(v, host, token); err == nil {
-			b.Fatal("it is no service's")
+			b.Fatal("Verify accepted a token that belongs to no service")
 		}
 	}
 }

@@ -18,21 +18,22 @@ import (
 	"github.com/iapmesh/iapmesh/node/service"
 )
 
-// deploy is a Service that the example of GitHub fits.
-func deploy(keys string) string {
+// deployServiceYAML returns a Service that matches GitHub's example token.
+func deployServiceYAML(keys string) string {
 	return "kind: Service\nname: deploy\ntokens:\n- issuer: https://token.actions.githubusercontent.com\n" +
 		"  claims: {repository: octo-org/octo-repo}\n  " + keys + "\n"
 }
 
 func encode(s string) string { return base64.RawURLEncoding.EncodeToString([]byte(s)) }
 
-func TestWhatIsNoServicesTokenIsRefusedOrTheApplications(t *testing.T) {
+func TestInvalidTokensAreRefusedOrLeftToApplication(t *testing.T) {
 	t.Parallel()
 	p, other := newPlatform(t, "key"), newPlatform(t, "key")
-	m := newMesh(t, deploy("keys: '"+p.keys()+"'"))
-	good := with(t, m.now, gitHub, nil)
-	changed := func(changes map[string]any) string { return p.sign(with(t, m.now, gitHub, changes)) }
+	m := newMesh(t, deployServiceYAML("keys: '"+p.keys()+"'"))
+	good := claimsAt(t, m.now, gitHub, nil)
+	changed := func(changes map[string]any) string { return p.sign(claimsAt(t, m.now, gitHub, changes)) }
 	at := func(d time.Duration) int64 { return m.now.Add(d).Unix() }
+
 	der, err := x509.MarshalPKIXPublicKey(p.key.Public())
 	if err != nil {
 		t.Fatal(err)
@@ -40,7 +41,7 @@ func TestWhatIsNoServicesTokenIsRefusedOrTheApplications(t *testing.T) {
 	public := pem.EncodeToMemory(&pem.Block{Type: "PUBLIC KEY", Bytes: der})
 	secret, ours := p.key.(*ecdsa.PrivateKey), p.sign(good)
 	head, rest, _ := strings.Cut(ours, ".")
-	looseBits := func(s string) string { // the last character of 64 bytes has four bits that mean nothing
+	looseBits := func(s string) string { // the last base64 character of a 64-byte signature has four unused bits
 		const alphabet = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_"
 		return s[:len(s)-1] + string(alphabet[strings.IndexByte(alphabet, s[len(s)-1])+1])
 	}
@@ -66,7 +67,7 @@ func TestWhatIsNoServicesTokenIsRefusedOrTheApplications(t *testing.T) {
 		"for another host":           {changed(map[string]any{"aud": "https://pay.example.com"}), refused},
 		"for two hosts":              {changed(map[string]any{"aud": []string{"https://pay.example.com", "https://shop.example.com"}}), ""},
 
-		// Each spelling of a token would take a place in the cache.
+		// Each alternative encoding of a token would take up its own cache entry.
 		"a line end in the header":       {"\n" + ours, refused},
 		"a line end in the claims":       {head + ".\n" + rest, theirs},
 		"a line end in the signature":    {ours + "\n", refused},
@@ -98,6 +99,7 @@ func TestWhatIsNoServicesTokenIsRefusedOrTheApplications(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			s, err := m.verify(m.verifier(), host, tc.token)
+
 			got := fmt.Sprint(fault.KindOf(err))
 			switch {
 			case err == nil:
@@ -108,52 +110,55 @@ func TestWhatIsNoServicesTokenIsRefusedOrTheApplications(t *testing.T) {
 				got = refused
 			}
 			if got != tc.want || (s == nil) != (err != nil) {
-				t.Errorf("%q, want %q: %v", got, tc.want, err)
+				t.Errorf("verification result = %q, want %q (empty means accepted); error: %v", got, tc.want, err)
 			}
 		})
 	}
 }
 
-// A stranger must not learn what the configuration asks for.
-func TestOnlyASignedTokenIsToldWhy(t *testing.T) {
+// An unauthenticated caller must not learn what the configuration requires.
+func TestOnlyValidlySignedTokenGetsRefusalDetails(t *testing.T) {
 	t.Parallel()
 	p, stranger := newPlatform(t, "key"), newPlatform(t, "key")
-	m := newMesh(t, deploy("keys: '"+p.keys()+"'"))
+	m := newMesh(t, deployServiceYAML("keys: '"+p.keys()+"'"))
+
 	for change, want := range map[string]string{
 		`{"aud": "https://github.com/octo-org"}`: `it is for "https://github.com/octo-org": ask the platform for one for ` +
 			`https://shop.example.com, or write this audience as aud in the Service's claims`,
 		`{"repository": "x/y"}`: `claim repository: "x/y" fits no service`,
 	} {
 		key, value, _ := strings.Cut(strings.Trim(change, "{}\""), `": "`)
-		claims := with(t, m.now, gitHub, map[string]any{key: value})
+		claims := claimsAt(t, m.now, gitHub, map[string]any{key: value})
 		if _, err := m.verify(m.verifier(), host, p.sign(claims)); !errors.Is(err, service.ErrNotOurs) ||
 			err.Error() != service.ErrNotOurs.Error()+": "+want {
-			t.Errorf("signed: %v, want %s", err, want)
+			t.Errorf("validly signed token: got error %v, want ErrNotOurs with the detail %s", err, want)
 		}
 		if _, err := m.verify(m.verifier(), host, stranger.sign(claims)); err != service.ErrNotOurs { //nolint:errorlint // without any detail
-			t.Errorf("forged: %v", err)
+			t.Errorf("forged token: got error %v, want ErrNotOurs without details", err)
 		}
 	}
 }
 
 func FuzzVerify(f *testing.F) {
 	p := newPlatform(f, "key")
-	p.key = ed25519.NewKeyFromSeed(make([]byte, ed25519.SeedSize)) // the same in each process of the fuzzer
-	m := newMesh(f, deploy("keys: '"+p.keys()+"'"))
-	good := p.sign(with(f, m.now, gitHub, nil))
+	p.key = ed25519.NewKeyFromSeed(make([]byte, ed25519.SeedSize)) // a fixed key, so that every fuzzer process uses the same one
+	m := newMesh(f, deployServiceYAML("keys: '"+p.keys()+"'"))
+	good := p.sign(claimsAt(f, m.now, gitHub, nil))
+
 	for _, seed := range []string{"", "..", good, good + ".", strings.ReplaceAll(good, ".", ".."), "e30.e30.e30",
 		encode(`{"alg":"ES256","kid":"key"}`) + "." + encode(gitHub) + ".AAAA",
 		encode(`{"alg":"ES256","kid":"key"}`) + "." + encode(`{"sub":"spiffe://","aud":[],"iss":null}`) + "."} {
 		f.Add(seed)
 	}
+
 	v := m.verifier()
 	f.Fuzz(func(t *testing.T, token string) {
 		s, err := v.Verify(t.Context(), m.view, service.Call{Host: host}, token)
 		if err == nil && (s.Identity.Subject != "service/deploy" || !strings.HasPrefix(token, good[:strings.LastIndex(good, ".")])) {
-			t.Errorf("%q is %+v", token, s)
+			t.Errorf("Verify accepted %q as %+v, want only the seed token's claims accepted, as service/deploy", token, s)
 		}
 		if err != nil && !fault.Is(err, fault.Unauthenticated) {
-			t.Errorf("%q: %v", token, err)
+			t.Errorf("Verify(%q): got error %v, want kind Unauthenticated", token, err)
 		}
 	})
 }

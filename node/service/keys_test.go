@@ -12,30 +12,32 @@ import (
 	"github.com/iapmesh/iapmesh/node/service"
 )
 
-// served is a mesh with a service of an issuer whose keys nodes have to fetch, and a function that makes its
-// tokens.
-func served(t *testing.T) (*platform, *mesh, func(changes map[string]any) string) {
+// newMeshWithRemoteKeys returns a platform that serves its keys over HTTPS, a mesh with a service that
+// trusts it, and a function that signs tokens of that service.
+func newMeshWithRemoteKeys(t *testing.T) (*platform, *mesh, func(changes map[string]any) string) {
 	t.Helper()
 	p := newPlatform(t, "first")
 	issuer := p.serve()
 	m := newMesh(t, "kind: Service\nname: job\ntokens:\n- issuer: "+issuer+"\n  claims: {team: a}\n  ca: |\n      "+
 		p.ca()+"\n")
 	return p, m, func(changes map[string]any) string {
-		claims := with(t, m.clock(), `{"iss": "`+issuer+`", "aud": "https://shop.example.com", "team": "a"}`, changes)
+		claims := claimsAt(t, m.clock(), `{"iss": "`+issuer+`", "aud": "https://shop.example.com", "team": "a"}`, changes)
 		return p.sign(claims)
 	}
 }
 
-func TestKeysAreFetchedForATokenThatFits(t *testing.T) {
+func TestIssuerKeysAreFetchedOnlyForMatchingTokens(t *testing.T) {
 	t.Parallel()
-	p, m, token := served(t)
+	p, m, token := newMeshWithRemoteKeys(t)
 	v := m.verifier()
 	verify := func(what, token string, ok bool, fetches int64) {
 		t.Helper()
 		if _, err := m.verify(v, host, token); (err == nil) != ok || p.fetches.Load() != fetches {
-			t.Errorf("%s: %v, after %d fetches, want %d", what, err, p.fetches.Load(), fetches)
+			t.Errorf("token %s: got error %v after %d key fetches, want %d fetches and accepted: %v",
+				what, err, p.fetches.Load(), fetches, ok)
 		}
 	}
+
 	verify("of another team", token(map[string]any{"team": "b"}), false, 0)
 	verify("for another site", token(map[string]any{"aud": "https://other.example.com"}), false, 0)
 	verify("the first", token(nil), true, 1)
@@ -49,85 +51,93 @@ func TestKeysAreFetchedForATokenThatFits(t *testing.T) {
 	verify("with the old key, too soon", token(nil), false, 2)
 }
 
-// A thief may have the key, and the token may have been seen before.
-func TestAKeyThatThePlatformHasWithdrawnDoesNotCount(t *testing.T) {
+// The withdrawn key may have been stolen, so even a token that is already in the cache must be refused.
+func TestTokenSignedWithWithdrawnKeyIsRefused(t *testing.T) {
 	t.Parallel()
-	p, m, token := served(t)
+	p, m, token := newMeshWithRemoteKeys(t)
 	v, known := m.verifier(), token(nil)
 	if _, err := m.verify(v, host, known); err != nil {
 		t.Fatal(err)
 	}
+
 	p.id = "second"
 	m.later(10 * time.Second)
 	if _, err := m.verify(v, host, token(nil)); err != nil { // this fetches the keys
 		t.Fatal(err)
 	}
+
 	if _, err := m.verify(v, host, known); !fault.Is(err, fault.Unauthenticated) {
-		t.Errorf("signed with the first key: %v", err)
+		t.Errorf("token signed with the withdrawn key: got error %v, want Unauthenticated", err)
 	}
 }
 
 func TestCheckSaysWhyKeysCannotBeFetched(t *testing.T) {
 	t.Parallel()
-	p, m, _ := served(t)
+	p, m, _ := newMeshWithRemoteKeys(t)
 	s := m.config.Services["job"]
 	if got := service.Check(t.Context(), s); got != nil {
-		t.Errorf("%q", got)
+		t.Errorf("Check while the platform is up = %q, want no warning", got)
 	}
+
 	p.down.Store(true)
 	if got := service.Check(t.Context(), s); len(got) != 1 || !strings.HasSuffix(got[0], "answers 502") {
-		t.Errorf("%q", got)
+		t.Errorf("Check while the platform is down = %q, want one warning that ends with \"answers 502\"", got)
 	}
 }
 
-func TestKeysCountForADayWhileThePlatformIsDown(t *testing.T) {
+func TestCachedKeysStayValidForDayWhilePlatformIsDown(t *testing.T) {
 	t.Parallel()
-	p, m, token := served(t)
+	p, m, token := newMeshWithRemoteKeys(t)
 	p.down.Store(true)
 	v := m.verifier()
 	if _, err := m.verify(v, host, token(nil)); !fault.Is(err, fault.Unavailable) {
-		t.Errorf("before the first keys: %v", err)
+		t.Errorf("before any keys were fetched: got error %v, want Unavailable", err)
 	}
+
 	p.down.Store(false)
 	m.later(10 * time.Second)
 	if _, err := m.verify(v, host, token(nil)); err != nil {
 		t.Error(err)
 	}
+
 	p.down.Store(true)
 	m.later(24*time.Hour - time.Second)
 	if _, err := m.verify(v, host, token(nil)); err != nil {
-		t.Errorf("within a day: %v", err)
+		t.Errorf("within a day of the last fetch: got error %v, want none", err)
 	}
+
 	m.later(time.Second)
 	if _, err := m.verify(v, host, token(nil)); !fault.Is(err, fault.Unavailable) {
-		t.Errorf("after a day: %v", err)
+		t.Errorf("a day after the last fetch: got error %v, want Unavailable", err)
 	}
 }
 
 func TestKeysAreFetchedBeforeTheFirstToken(t *testing.T) {
 	t.Parallel()
-	p, m, token := served(t)
+	p, m, token := newMeshWithRemoteKeys(t)
 	v := m.verifier()
 	ctx, cancel := context.WithCancel(t.Context())
 	ended := make(chan error)
 	go func() { ended <- v.Run(ctx) }()
+
 	<-p.asked
 	if _, err := m.verify(v, host, token(nil)); err != nil || p.fetches.Load() != 1 {
-		t.Errorf("%v, after %d fetches", err, p.fetches.Load())
+		t.Errorf("first token: got error %v after %d key fetches, want no error and 1 fetch", err, p.fetches.Load())
 	}
+
 	cancel()
 	if err := <-ended; err != nil {
 		t.Error(err)
 	}
 }
 
-func TestAnOpenCallEndsWhenTheServiceMayNotGoOn(t *testing.T) {
+func TestOpenCallEndsWhenServiceLosesAccess(t *testing.T) {
 	t.Parallel()
 	p := newPlatform(t, "key")
-	yaml := strings.Replace(deploy("keys: '"+p.keys()+"'"), "name: deploy", "name: deploy\ngroups: [ci]", 1)
+	yaml := strings.Replace(deployServiceYAML("keys: '"+p.keys()+"'"), "name: deploy", "name: deploy\ngroups: [ci]", 1)
 	for name, tc := range map[string]struct {
 		change func(m *mesh)
-		want   string // in the error; empty: the call goes on
+		want   string // part of the expected error; empty if the call continues
 	}{
 		"nothing":                {func(m *mesh) { m.apply(yaml) }, ""},
 		"another service":        {func(m *mesh) { m.apply(yaml + "---\nkind: Service\nname: other\n") }, ""},
@@ -147,21 +157,23 @@ func TestAnOpenCallEndsWhenTheServiceMayNotGoOn(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			m := newMesh(t, yaml)
-			v, token := m.verifier(), p.sign(with(t, m.now, gitHub, nil))
+			v, token := m.verifier(), p.sign(claimsAt(t, m.now, gitHub, nil))
 			s, err := m.verify(v, host, token)
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			tc.change(m)
 			if err := v.Holds(m.view, s); tc.want == "" && err != nil || tc.want != "" && (!fault.Is(err,
 				fault.Unauthenticated) || !strings.Contains(err.Error(), tc.want)) {
-				t.Errorf("the open call: %v, want %q", err, tc.want)
+				t.Errorf("Holds for the open call: got error %v, want %q (empty means no error)", err, tc.want)
 			}
+
 			if tc.want == "has changed" {
 				return
 			}
 			if _, err := m.verify(v, host, token); (err == nil) != (tc.want == "") {
-				t.Errorf("the next call: %v, want %q", err, tc.want)
+				t.Errorf("Verify for a new call: got error %v, want %q (empty means no error)", err, tc.want)
 			}
 		})
 	}
@@ -170,11 +182,11 @@ func TestAnOpenCallEndsWhenTheServiceMayNotGoOn(t *testing.T) {
 func (m *mesh) revoke(subject string, at time.Time, block bool) {
 	m.records.Revocations[keyring.RevokeSubject][subject] = &keyring.Revocation{Kind: keyring.RevokeSubject,
 		Value: subject, At: at, Block: block}
-	m.show()
+	m.publishView()
 }
 
-// Several clusters of Kubernetes can have the same issuer. Only the key tells them apart.
-func TestTwoPlatformsWithOneIssuer(t *testing.T) {
+// Several Kubernetes clusters can have the same issuer. Only the signing key distinguishes them.
+func TestPlatformsWithSameIssuerAreDistinguishedByKey(t *testing.T) {
 	t.Parallel()
 	east, west, third := newPlatform(t, "key"), newPlatform(t, "key"), newPlatform(t, "key")
 	of := func(name string, p *platform) string {
@@ -182,19 +194,21 @@ func TestTwoPlatformsWithOneIssuer(t *testing.T) {
 			"  claims: {kubernetes.io.namespace: my-namespace}\n  keys: '" + p.keys() + "'\n---\n"
 	}
 	m := newMesh(t, of("east", east)+of("west", west))
+
 	for name, p := range map[string]*platform{"east": east, "west": west} {
-		s, err := m.verify(m.verifier(), host, p.sign(with(t, m.now, kubernetes, nil)))
+		s, err := m.verify(m.verifier(), host, p.sign(claimsAt(t, m.now, kubernetes, nil)))
 		if err != nil || s.Identity.Subject != "service/"+name {
-			t.Errorf("%s: %+v, %v", name, s, err)
+			t.Errorf("token of cluster %s: session %+v, error %v; want the service of the same name", name, s, err)
 		}
 	}
-	if _, err := m.verify(m.verifier(), host, third.sign(with(t, m.now, kubernetes, nil))); err == nil ||
+
+	if _, err := m.verify(m.verifier(), host, third.sign(claimsAt(t, m.now, kubernetes, nil))); err == nil ||
 		errors.Is(err, service.ErrNotOurs) {
-		t.Errorf("a third cluster: %v", err)
+		t.Errorf("token of a third cluster: got error %v, want a refusal other than ErrNotOurs", err)
 	}
 }
 
-func TestATokenIsNoOtherServiceWhileItsKeysCannotBeFetched(t *testing.T) {
+func TestTokenDoesNotFallBackToBroaderServiceWithoutKeys(t *testing.T) {
 	t.Parallel()
 	p := newPlatform(t, "key")
 	issuer := p.serve()
@@ -203,36 +217,41 @@ func TestATokenIsNoOtherServiceWhileItsKeysCannotBeFetched(t *testing.T) {
 		p.ca()+"\n")
 	const claims = `{"aud": "https://shop.example.com", "team": "a"}`
 	v := m.verifier()
-	fork := p.sign(with(t, m.now, claims, map[string]any{"iss": issuer, "fork": true}))
+	fork := p.sign(claimsAt(t, m.now, claims, map[string]any{"iss": issuer, "fork": true}))
+
 	p.down.Store(true)
 	if s, err := m.verify(v, host, fork); !fault.Is(err, fault.Unavailable) {
-		t.Errorf("without the keys: %+v, %v", s, err)
+		t.Errorf("fork token while the keys cannot be fetched: session %+v, error %v; want Unavailable", s, err)
 	}
-	if _, err := m.verify(v, host, p.sign(with(t, m.now, claims, map[string]any{"iss": issuer}))); err != nil {
-		t.Errorf("a token of the other service: %v", err)
+	if _, err := m.verify(v, host, p.sign(claimsAt(t, m.now, claims, map[string]any{"iss": issuer}))); err != nil {
+		t.Errorf("token of the service with inline keys: got error %v, want none", err)
 	}
+
 	p.down.Store(false)
 	m.later(10 * time.Second)
 	if s, err := m.verify(v, host, fork); err != nil || s.Identity.Subject != "service/forks" {
-		t.Errorf("with the keys: %+v, %v", s, err)
+		t.Errorf("fork token after the keys were fetched: session %+v, error %v; want service/forks", s, err)
 	}
 }
 
-func TestTheServiceWithTheMostClaimsCounts(t *testing.T) {
+func TestServiceWithMostMatchingClaimsWins(t *testing.T) {
 	t.Parallel()
 	p := newPlatform(t, "key")
 	of := func(name, claims string) string {
 		return "kind: Service\nname: " + name + "\ntokens:\n- issuer: https://token.actions.githubusercontent.com\n" +
 			"  claims: {repository: octo-org/octo-repo" + claims + "}\n  keys: '" + p.keys() + "'\n---\n"
 	}
-	token := p.sign(with(t, time.Date(2026, 12, 1, 12, 0, 0, 0, time.UTC), gitHub, nil))
+	token := p.sign(claimsAt(t, time.Date(2026, 12, 1, 12, 0, 0, 0, time.UTC), gitHub, nil))
+
 	m := newMesh(t, of("all", "")+of("main", ", ref: refs/heads/main")+of("other", ", ref: refs/heads/x, actor: octocat"))
 	if s, err := m.verify(m.verifier(), host, token); err != nil || s.Identity.Subject != "service/main" {
-		t.Errorf("%+v, %v", s, err)
+		t.Errorf("Verify = %+v, error %v; want service/main", s, err)
 	}
+
 	m.apply(of("main", ", ref: refs/heads/main") + of("prod", ", environment: prod"))
 	if _, err := m.verify(m.verifier(), host, token); !fault.Is(err, fault.Unauthenticated) ||
 		!strings.Contains(err.Error(), "the services main and prod") {
-		t.Error(err)
+		t.Errorf("two services with equally many claims: got error %v, want an Unauthenticated error that names main and prod",
+			err)
 	}
 }

@@ -61,6 +61,7 @@ func (d *trustDomain) bundle() string {
 	if err := b.AddJWTAuthority(d.id, d.key.Public()); err != nil {
 		d.t.Fatal(err)
 	}
+
 	text, err := b.Marshal()
 	if err != nil {
 		d.t.Fatal(err)
@@ -68,7 +69,7 @@ func (d *trustDomain) bundle() string {
 	return string(text)
 }
 
-// svid makes an X509-SVID that lives for a time.
+// svid issues an X509-SVID that is valid for life, starting at from.
 func (d *trustDomain) svid(id string, from time.Time, life time.Duration) *tls.Certificate {
 	d.t.Helper()
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
@@ -79,6 +80,7 @@ func (d *trustDomain) svid(id string, from time.Time, life time.Duration) *tls.C
 	if err != nil {
 		d.t.Fatal(err)
 	}
+
 	c := certify(d.t, &x509.Certificate{SerialNumber: big.NewInt(2), URIs: []*url.URL{uri},
 		KeyUsage: x509.KeyUsageDigitalSignature, NotBefore: from, NotAfter: from.Add(life)}, d.ca, key.Public(), d.key)
 	return &tls.Certificate{Certificate: [][]byte{c.Raw}, PrivateKey: key, Leaf: c}
@@ -88,11 +90,12 @@ func invoicer(d *trustDomain, id string) string {
 	return "kind: Service\nname: invoicer\ntokens:\n- spiffe: " + id + "\n  keys: '" + d.bundle() + "'\n"
 }
 
-func TestJWTSVIDs(t *testing.T) {
+func TestJWTSVIDMustMatchServiceIDAndTrustDomain(t *testing.T) {
 	t.Parallel()
 	now := time.Date(2026, 12, 1, 12, 0, 0, 0, time.UTC)
 	d, other := newTrustDomain(t, "example.com", now), newTrustDomain(t, "example.org", now)
 	const id = "spiffe://example.com/billing/invoicer"
+
 	for name, tc := range map[string]struct {
 		configured, token string
 		ok                bool
@@ -110,20 +113,20 @@ func TestJWTSVIDs(t *testing.T) {
 			m := newMesh(t, invoicer(d, tc.configured))
 			s, err := m.verify(m.verifier(), host, tc.token)
 			if tc.ok && (err != nil || s.Identity.Subject != "service/invoicer") || !tc.ok && err == nil {
-				t.Errorf("%+v, %v", s, err)
+				t.Errorf("Verify = %+v, error %v; want accepted as service/invoicer: %v", s, err, tc.ok)
 			}
 		})
 	}
 }
 
-// svidClaims are those that SPIRE writes.
+// svidClaims returns the claims that SPIRE puts into a JWT-SVID.
 func svidClaims(t testing.TB, now time.Time, id string) string {
 	t.Helper()
-	return with(t, now, `{"aud": ["https://shop.example.com"], "sub": "`+id+`"}`, map[string]any{"nbf": nil})
+	return claimsAt(t, now, `{"aud": ["https://shop.example.com"], "sub": "`+id+`"}`, map[string]any{"nbf": nil})
 }
 
-// handshake connects a client to a server. It returns what the server sees, and whether the client was asked
-// for a certificate.
+// handshake connects a TLS client to a server. It returns the server's connection state, and the
+// certificate request that the client received, if any.
 func handshake(t *testing.T, server, client *tls.Config) (state tls.ConnectionState, asked *tls.CertificateRequestInfo) {
 	t.Helper()
 	client = client.Clone()
@@ -138,6 +141,7 @@ func handshake(t *testing.T, server, client *tls.Config) (state tls.ConnectionSt
 		}
 		return &tls.Certificate{}, nil
 	}
+
 	l, err := tls.Listen("tcp", "127.0.0.1:0", server)
 	if err != nil {
 		t.Fatal(err)
@@ -155,18 +159,19 @@ func handshake(t *testing.T, server, client *tls.Config) (state tls.ConnectionSt
 			served <- conn.(*tls.Conn).ConnectionState()
 		}
 	}()
+
 	conn, err := tls.Dial("tcp", l.Addr().String(), client)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer conn.Close()
-	if _, err := conn.Read(make([]byte, 1)); err != nil { // the ticket comes before it
+	if _, err := conn.Read(make([]byte, 1)); err != nil { // the session ticket arrives before this byte
 		t.Fatal(err)
 	}
 	return <-served, asked
 }
 
-func TestX509SVIDs(t *testing.T) {
+func TestX509SVIDAuthenticatesService(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t, "")
 	const id = "spiffe://example.com/invoicer"
@@ -178,9 +183,10 @@ func TestX509SVIDs(t *testing.T) {
 	server.GetConfigForClient = func(*tls.ClientHelloInfo) (*tls.Config, error) {
 		return v.AskForCertificate(m.view, base), nil
 	}
+
 	for name, tc := range map[string]struct {
-		shown *tls.Certificate
-		want  string // in the error; empty: it is the service
+		clientCert *tls.Certificate
+		want       string // part of the expected error; empty if the service is authenticated
 	}{
 		"its own":             {d.svid(id, m.now, time.Hour), ""},
 		"of another service":  {d.svid(id+"s", m.now, time.Hour), "fits no service"},
@@ -194,7 +200,7 @@ func TestX509SVIDs(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			c, err := x509.ParseCertificate(tc.shown.Certificate[0])
+			c, err := x509.ParseCertificate(tc.clientCert.Certificate[0])
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -202,9 +208,9 @@ func TestX509SVIDs(t *testing.T) {
 				s, err := v.ByCertificate(m.view, &tls.ConnectionState{PeerCertificates: []*x509.Certificate{c}})
 				switch {
 				case tc.want == "" && (err != nil || s.Identity.Subject != "service/invoicer" || v.Holds(m.view, s) != nil):
-					t.Errorf("%+v, %v", s, err)
+					t.Errorf("ByCertificate = %+v, error %v; want a valid session of service/invoicer", s, err)
 				case tc.want != "" && (!fault.Is(err, fault.Unauthenticated) || !strings.Contains(err.Error(), tc.want)):
-					t.Errorf("%v, want %q", err, tc.want)
+					t.Errorf("ByCertificate: got error %v, want an Unauthenticated error with %q", err, tc.want)
 				}
 			}
 		})
@@ -214,22 +220,24 @@ func TestX509SVIDs(t *testing.T) {
 		ClientSessionCache: tls.NewLRUClientSessionCache(1), ServerName: host, Time: m.clock}
 	m.apply("")
 	if conn, asked := handshake(t, server, client); asked != nil || len(conn.PeerCertificates) > 0 {
-		t.Error("the client was asked although no service has a SPIFFE ID")
+		t.Error("the server requested a client certificate although no service has a SPIFFE ID")
 	}
 	if conn, _ := handshake(t, server, client); !conn.DidResume {
-		t.Error("a client that was not asked cannot resume")
+		t.Error("the second connection without a client certificate did not resume its TLS session")
 	}
 	if _, err := v.ByCertificate(m.view, nil); !errors.Is(err, service.ErrNotOurs) {
-		t.Errorf("no certificate: %v", err)
+		t.Errorf("ByCertificate without a certificate: got error %v, want ErrNotOurs", err)
 	}
+
 	m.apply(invoicer(d, id))
 	for i := range 2 {
 		conn, asked := handshake(t, server, client)
 		if conn.DidResume != (i == 1) || i == 0 && (asked == nil || len(asked.AcceptableCAs) != 1) {
-			t.Errorf("connection %d: resumed %t, asked %+v", i, conn.DidResume, asked)
+			t.Errorf("connection %d: resumed %t, certificate request %+v; want a full handshake that names one CA first, then a resumption",
+				i, conn.DidResume, asked)
 		}
 		if s, err := v.ByCertificate(m.view, &conn); err != nil || s.Identity.Subject != "service/invoicer" {
-			t.Errorf("connection %d: %+v, %v", i, s, err)
+			t.Errorf("connection %d: ByCertificate = %+v, error %v; want service/invoicer", i, s, err)
 		}
 	}
 }

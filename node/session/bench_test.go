@@ -12,7 +12,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// cpu reports the process's time, which a busy machine does not stretch as it does the wall's.
+// cpu starts to measure the process's CPU time, and returns a function that reports it. Unlike wall time,
+// CPU time does not grow on a busy machine.
 func cpu(b *testing.B) func() {
 	used := func() int64 {
 		var u syscall.Rusage
@@ -25,16 +26,17 @@ func cpu(b *testing.B) func() {
 	return func() { b.ReportMetric(float64(used()-before)/float64(b.N), "cpu-ns/op") }
 }
 
-// What Ed25519 alone costs here, to compare VerifyCold with.
+// BenchmarkSignatureAlone measures Ed25519 verification alone, as a baseline for BenchmarkVerifyCold.
 func BenchmarkSignatureAlone(b *testing.B) {
 	m := newMesh(b)
 	message := make([]byte, 700)
 	signature := ed25519.Sign(m.private["eu"], message)
 	public := m.private["eu"].Public().(ed25519.PublicKey)
+
 	defer cpu(b)()
 	for b.Loop() {
 		if !ed25519.Verify(public, message, signature) {
-			b.Fatal("refused")
+			b.Fatal("ed25519.Verify rejected a valid signature")
 		}
 	}
 }
@@ -42,11 +44,12 @@ func BenchmarkSignatureAlone(b *testing.B) {
 // Budget: at most 1 µs.
 func BenchmarkVerifyCached(b *testing.B) {
 	m := newMesh(b)
-	for range 1000 { // as many records as a real mesh has
+	for range 1000 { // as many revocations as a real mesh has
 		m.records.Revocations[keyring.RevokeSession][fmt.Sprint(len(m.records.Revocations[keyring.RevokeSession]))] = &keyring.Revocation{}
 	}
 	token, _ := m.signIn("eu")
 	v, view, route := m.verifier(), m.view, m.route("billing")
+
 	b.ReportAllocs()
 	defer cpu(b)()
 	for b.Loop() {
@@ -56,13 +59,14 @@ func BenchmarkVerifyCached(b *testing.B) {
 	}
 }
 
-// The first verification of a token in each new view.
+// BenchmarkVerifyCachedNewView measures the first verification of a cached token in each new view.
 func BenchmarkVerifyCachedNewView(b *testing.B) {
 	m := newMesh(b)
 	token, _ := m.signIn("eu")
 	v, route := m.verifier(), m.route("billing")
 	views := []*state.View{m.view}
 	views = append(views, m.commit(func(*keyring.Contents) {}))
+
 	b.ReportAllocs()
 	defer cpu(b)()
 	for i := 0; b.Loop(); i++ {
@@ -72,7 +76,7 @@ func BenchmarkVerifyCachedNewView(b *testing.B) {
 	}
 }
 
-// Budget: at most 60 µs, which is missed.
+// Budget: at most 60 µs. This budget is currently missed.
 func BenchmarkVerifyCold(b *testing.B) {
 	m := newMesh(b)
 	tokens := make([]string, 4096)
@@ -80,6 +84,7 @@ func BenchmarkVerifyCold(b *testing.B) {
 		tokens[i], _ = m.signIn("eu")
 	}
 	v, view, route := session.NewVerifier(session.Config{Now: m.clock, CacheSize: 8}), m.view, m.route("billing")
+
 	b.ReportAllocs()
 	defer cpu(b)()
 	for i := 0; b.Loop(); i++ {
@@ -111,6 +116,7 @@ func BenchmarkRecheck10000(b *testing.B) {
 		})
 		defer release()
 	}
+
 	b.Run("keyring", func(b *testing.B) {
 		views := []*state.View{m.view}
 		views = append(views, m.commit(func(*keyring.Contents) {}))
@@ -119,6 +125,7 @@ func BenchmarkRecheck10000(b *testing.B) {
 			live.Recheck(views[i%2])
 		}
 	})
+
 	b.Run("configuration", func(b *testing.B) {
 		views := []*state.View{m.apply(settingsYAML + routesYAML)}
 		views = append(views, m.apply(settingsYAML+routesYAML))
@@ -134,6 +141,7 @@ func BenchmarkRegister(b *testing.B) {
 	live := session.NewLive(session.LiveConfig{Now: m.clock})
 	_, s := m.signIn("eu")
 	e := session.Entry{View: m.view, Session: s, Route: m.route("billing")}
+
 	b.ReportAllocs()
 	defer cpu(b)()
 	for b.Loop() {

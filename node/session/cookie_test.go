@@ -12,24 +12,26 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-// browser keeps cookies by name, as a browser does for one host.
+// browser is a cookie jar for one host that stores cookies by name, as a browser does.
 type browser struct {
 	names  []string
 	values map[string]string
 }
 
-func (b *browser) take(t *testing.T, w *httptest.ResponseRecorder) {
+func (b *browser) storeCookies(t *testing.T, w *httptest.ResponseRecorder) {
 	t.Helper()
 	if b.values == nil {
 		b.values = map[string]string{}
 	}
+
 	for _, c := range w.Result().Cookies() {
 		if !c.Secure || !c.HttpOnly || c.SameSite != http.SameSiteLaxMode || c.Path != "/" || c.Domain != "" {
-			t.Errorf("cookie %s: %+v", c.Name, c)
+			t.Errorf("cookie %s = %+v, want Secure, HttpOnly, SameSite=Lax, path / and no domain", c.Name, c)
 		}
 		if n := len(c.Raw); n > 4096 {
-			t.Errorf("cookie %s: %d bytes", c.Name, n)
+			t.Errorf("cookie %s has %d bytes, want at most 4096", c.Name, n)
 		}
+
 		if c.MaxAge < 0 {
 			delete(b.values, c.Name)
 			continue
@@ -52,28 +54,29 @@ func (b *browser) request() *http.Request {
 	return r
 }
 
-func TestACookieOfAnySizeComesBack(t *testing.T) {
+func TestCookieRoundTripsTokensOfAnySize(t *testing.T) {
 	t.Parallel()
 	var b browser
-	// One browser: longer ones are left over.
+	// All sizes use the same browser, so the extra cookies of longer tokens are still present.
 	for _, size := range []int{session.MaxToken, 1, 3799, 3800, 3801, 7600, 7601, 11401, 700, session.MaxToken} {
 		token := strings.Repeat("abcdefghi.", size/10+1)[:size]
 		w := httptest.NewRecorder()
 		session.WriteCookie(w, token, time.Hour)
-		b.take(t, w)
+		b.storeCookies(t, w)
 		if got := session.ReadCookie(b.request()); got != token {
-			t.Errorf("%d bytes came back as %d", size, len(got))
+			t.Errorf("wrote a token of %d bytes and read back %d bytes, want the same token", size, len(got))
 		}
 	}
+
 	w := httptest.NewRecorder()
 	session.ClearCookie(w, b.request())
-	b.take(t, w)
+	b.storeCookies(t, w)
 	if len(b.values) != 0 || session.ReadCookie(b.request()) != "" {
-		t.Errorf("left after clearing: %d", len(b.values))
+		t.Errorf("cookies left after ClearCookie = %d, want 0", len(b.values))
 	}
 }
 
-func TestCookiesThatAreNotRead(t *testing.T) {
+func TestReadCookieIgnoresMalformedOrAmbiguousCookies(t *testing.T) {
 	t.Parallel()
 	const name = "__Host-iapmesh_session"
 	for what, lines := range map[string][]string{
@@ -96,13 +99,14 @@ func TestCookiesThatAreNotRead(t *testing.T) {
 			r.Header["Cookie"] = lines
 		}
 		if got := session.ReadCookie(r); got != "" {
-			t.Errorf("%s: read %.40q", what, got)
+			t.Errorf("%s: ReadCookie = %.40q, want no token", what, got)
 		}
 	}
+
 	r := httptest.NewRequest(http.MethodGet, "/", nil)
 	r.Header["Cookie"] = []string{"a=1", "b=2;" + name + "=token ;c=3", name + "=token"}
 	if got := session.ReadCookie(r); got != "token" {
-		t.Errorf("among others: %q", got)
+		t.Errorf("ReadCookie among other cookies = %q, want \"token\"", got)
 	}
 }
 
@@ -131,7 +135,7 @@ func TestStripLeavesOtherCookiesAlone(t *testing.T) {
 		}
 		session.StripCookies(h)
 		if diff := cmp.Diff(tc.want, h["Cookie"]); diff != "" {
-			t.Errorf("%s:\n%s", name, diff)
+			t.Errorf("%s: Cookie header after StripCookies differs (-want +got):\n%s", name, diff)
 		}
 	}
 }

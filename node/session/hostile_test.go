@@ -23,7 +23,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-// parts are a token's header and claims, which tests bend before they sign them themselves.
+// parts holds a token's header and claims, which tests modify and then sign themselves.
 type parts struct {
 	header, claims map[string]any
 }
@@ -48,17 +48,17 @@ func encode(t testing.TB, v any) string {
 	return base64.RawURLEncoding.EncodeToString(raw)
 }
 
-// by signs header and claims with an Ed25519 key, whatever they say.
-func (p parts) by(t testing.TB, private ed25519.PrivateKey) string {
+// signWithKey signs the header and claims with an Ed25519 key, without validating them.
+func (p parts) signWithKey(t testing.TB, private ed25519.PrivateKey) string {
 	t.Helper()
 	input := encode(t, p.header) + "." + encode(t, p.claims)
 	return input + "." + base64.RawURLEncoding.EncodeToString(ed25519.Sign(private, []byte(input)))
 }
 
-// Each is signed by a key of the mesh, but for one thing.
-func TestWhatIsSignedButWrongIsRefused(t *testing.T) {
+// Each token is validly signed with a key of the mesh, but has one invalid header field or claim.
+func TestSignedTokenWithInvalidFieldIsRefused(t *testing.T) {
 	t.Parallel()
-	for name, bend := range map[string]func(m *mesh, p parts){
+	for name, modify := range map[string]func(m *mesh, p parts){
 		"issuer":                  func(_ *mesh, p parts) { p.claims["iss"] = "https://mesh.example.com/" },
 		"no issuer":               func(_ *mesh, p parts) { delete(p.claims, "iss") },
 		"audience":                func(_ *mesh, p parts) { p.claims["aud"] = "billing.example.com" },
@@ -112,19 +112,20 @@ func TestWhatIsSignedButWrongIsRefused(t *testing.T) {
 			m := newMesh(t)
 			v := m.verifier()
 			p := m.parts()
-			if _, err := v.Verify(m.view, m.route("billing"), p.by(t, m.private["eu"])); err != nil {
-				t.Fatalf("unbent: %v", err)
+			if _, err := v.Verify(m.view, m.route("billing"), p.signWithKey(t, m.private["eu"])); err != nil {
+				t.Fatalf("Verify of the unmodified token: %v", err)
 			}
-			bend(m, p)
-			_, err := v.Verify(m.view, m.route("billing"), p.by(t, m.private["eu"]))
+
+			modify(m, p)
+			_, err := v.Verify(m.view, m.route("billing"), p.signWithKey(t, m.private["eu"]))
 			if !errors.Is(err, session.ErrInvalid) || !fault.Is(err, fault.Unauthenticated) {
-				t.Errorf("%v", err)
+				t.Errorf("Verify of the modified token: got error %v, want ErrInvalid of kind Unauthenticated", err)
 			}
 		})
 	}
 }
 
-func TestWhatIsNotSignedByTheKeyIsRefused(t *testing.T) {
+func TestMalformedOrWronglySignedTokenIsRefused(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	good, _ := m.signIn("eu")
@@ -134,6 +135,7 @@ func TestWhatIsNotSignedByTheKeyIsRefused(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	withAlg := func(alg string) parts {
 		q := parts{maps.Clone(p.header), p.claims}
 		q.header["alg"] = alg
@@ -141,9 +143,10 @@ func TestWhatIsNotSignedByTheKeyIsRefused(t *testing.T) {
 	}
 	none := withAlg("none")
 	hs := withAlg("HS256")
-	mac := hmac.New(sha256.New, public) // the public key as if it were a secret
+	mac := hmac.New(sha256.New, public) // algorithm confusion: use the public key as the HMAC secret
 	input := encode(t, hs.header) + "." + encode(t, hs.claims)
 	mac.Write([]byte(input))
+
 	rsaKey, err := rsa.GenerateKey(rand.Reader, 2048)
 	if err != nil {
 		t.Fatal(err)
@@ -152,6 +155,7 @@ func TestWhatIsNotSignedByTheKeyIsRefused(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	foreign := func(alg jose.SignatureAlgorithm, key any) string {
 		s, err := jose.NewSigner(jose.SigningKey{Algorithm: alg,
 			Key: jose.JSONWebKey{Key: key, KeyID: m.kid("eu")}},
@@ -173,6 +177,7 @@ func TestWhatIsNotSignedByTheKeyIsRefused(t *testing.T) {
 		}
 		return token
 	}
+
 	cut := strings.LastIndexByte(good, '.')
 	for name, token := range map[string]string{
 		"empty":               "",
@@ -181,9 +186,9 @@ func TestWhatIsNotSignedByTheKeyIsRefused(t *testing.T) {
 		"four parts":          good + ".",
 		"no signature":        good[:cut+1],
 		"JSON form":           `{"protected":"` + good + `"}`,
-		"stranger's key":      p.by(t, stranger),
+		"stranger's key":      p.signWithKey(t, stranger),
 		"alg none, unsigned":  encode(t, none.header) + "." + encode(t, none.claims) + ".",
-		"alg none, signed":    none.by(t, m.private["eu"]),
+		"alg none, signed":    none.signWithKey(t, m.private["eu"]),
 		"HS256 by public key": input + "." + base64.RawURLEncoding.EncodeToString(mac.Sum(nil)),
 		"RS256":               foreign(jose.RS256, rsaKey),
 		"ES256":               foreign(jose.ES256, ecKey),
@@ -199,17 +204,17 @@ func TestWhatIsNotSignedByTheKeyIsRefused(t *testing.T) {
 			t.Parallel()
 			_, err := m.verifier().Verify(m.view, m.route("billing"), token)
 			if !errors.Is(err, session.ErrInvalid) {
-				t.Errorf("%v", err)
+				t.Errorf("Verify: got error %v, want ErrInvalid", err)
 			}
 			if err != nil && cut > 0 && strings.Contains(err.Error(), good[cut-20:cut]) {
-				t.Error("the error echoes the token")
+				t.Error("the error contains part of the token")
 			}
 		})
 	}
 }
 
-// Every byte counts, also of a token whose signature is in the cache.
-func TestATamperedTokenIsRefused(t *testing.T) {
+// Changing any byte must invalidate a token, even if its signature is already in the cache.
+func TestTamperedTokenIsRefused(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	good, _ := m.signIn("eu")
@@ -217,19 +222,20 @@ func TestATamperedTokenIsRefused(t *testing.T) {
 	if _, err := v.Verify(m.view, m.route("billing"), good); err != nil {
 		t.Fatal(err)
 	}
+
 	for i := range len(good) {
 		b := []byte(good)
 		if b[i]++; b[i]-1 == 'Z' || b[i]-1 == 'z' || b[i]-1 == '9' {
 			b[i] = 'A'
 		}
 		if _, err := v.Verify(m.view, m.route("billing"), string(b)); err == nil {
-			t.Fatalf("byte %d changed, and accepted", i)
+			t.Fatalf("Verify accepted the token with byte %d changed", i)
 		}
 	}
 }
 
-// All pairs: a token of each purpose is good for that purpose alone.
-func TestATokenOfOnePurposeIsRefusedForEveryOther(t *testing.T) {
+// The test tries every pair of a token's purpose and a use.
+func TestTokenIsValidOnlyForItsOwnPurpose(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	route := m.route("billing")
@@ -244,14 +250,16 @@ func TestATokenOfOnePurposeIsRefusedForEveryOther(t *testing.T) {
 		}
 		return token
 	}
+
 	sessionToken, _ := m.signIn("eu")
 	assertionLike := m.parts()
 	assertionLike.header["typ"], assertionLike.claims["aud"] = "JWT", here
 	tokens := map[string]string{
 		"session": sessionToken, "hand-off here": sign(session.Handoff(here)),
 		"hand-off there": sign(session.Handoff(there)),
-		"assertion":      assertionLike.by(t, m.private["eu"]),
+		"assertion":      assertionLike.signWithKey(t, m.private["eu"]),
 	}
+
 	v := m.verifier()
 	uses := map[string]func(token string) error{
 		"session": func(token string) error { _, err := v.Verify(m.view, route, token); return err },
@@ -262,20 +270,21 @@ func TestATokenOfOnePurposeIsRefusedForEveryOther(t *testing.T) {
 			return v.VerifyAs(m.view, route, session.Handoff(there), token, new(ticket))
 		},
 	}
+
 	for made, token := range tokens {
 		for used, use := range uses {
 			err := use(token)
 			if made == used && err != nil {
-				t.Errorf("%s: %v", made, err)
+				t.Errorf("%s token used for its own purpose: got error %v, want none", made, err)
 			}
 			if made != used && !errors.Is(err, session.ErrInvalid) {
-				t.Errorf("%s used as %s: %v", made, used, err)
+				t.Errorf("%s token used as %s: got error %v, want ErrInvalid", made, used, err)
 			}
 		}
 	}
 }
 
-func TestATicketIsBoundAsASessionIs(t *testing.T) {
+func TestHandoffTicketHasSameRestrictionsAsSession(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	purpose := session.Handoff("billing.example.com")
@@ -283,31 +292,35 @@ func TestATicketIsBoundAsASessionIs(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	var body string
 	v := m.verifier()
 	verify := func(route string) error { return v.VerifyAs(m.view, m.route(route), purpose, token, &body) }
 	if err := verify("billing"); err != nil || body != "body" {
-		t.Errorf("%v, %q", err, body)
+		t.Errorf("VerifyAs on the signer's route: error %v, body %q; want \"body\"", err, body)
 	}
 	if err := verify("payroll"); !errors.Is(err, session.ErrInvalid) {
-		t.Errorf("a route that its node does not speak for: %v", err)
+		t.Errorf("VerifyAs on a route that the signer does not serve: got error %v, want ErrInvalid", err)
 	}
+
 	if err := v.VerifyAs(m.view, nil, purpose, token, &body); err == nil {
-		t.Error("accepted without a route")
+		t.Error("VerifyAs without a route succeeded, want an error")
 	}
 	if err := v.VerifyAs(m.view, m.route("billing"), session.Purpose{}, token, &body); err == nil {
-		t.Error("accepted without a purpose")
+		t.Error("VerifyAs without a purpose succeeded, want an error")
 	}
 	if _, err := m.minter("eu").Sign(m.view, session.Purpose{}, "body"); err == nil {
-		t.Error("signed without a purpose")
+		t.Error("Sign without a purpose succeeded, want an error")
 	}
+
 	m.now = m.now.Add(time.Minute + keyring.Skew)
 	if err := verify("billing"); !errors.Is(err, session.ErrExpired) {
-		t.Errorf("after its minute: %v", err)
+		t.Errorf("VerifyAs after the ticket's minute: got error %v, want ErrExpired", err)
 	}
+
 	m.now = m.now.Add(-keyring.Skew)
 	m.editNode("bill", func(n *keyring.Node) { n.State = keyring.NodeQuarantined })
 	if err := verify("billing"); !errors.Is(err, session.ErrRevoked) {
-		t.Errorf("by a quarantined node: %v", err)
+		t.Errorf("VerifyAs after the signer was quarantined: got error %v, want ErrRevoked", err)
 	}
 }

@@ -23,14 +23,14 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// leader is what the mesh does with announcements: keyring's own rules over the mesh's records. It is also
-// the KeyViews that follow.
+// leader is a fake leader that handles key announcements by applying the keyring's rules to the test mesh's
+// records. It also implements session.KeyViews.
 type leader struct {
-	m       *mesh
-	mu      sync.Mutex
-	changed chan struct{}
-	down    error // answered instead; guarded by mu
-	asked   int   // guarded by mu
+	m             *mesh
+	mu            sync.Mutex
+	changed       chan struct{}
+	down          error // if set, each announcement fails with this error; guarded by mu
+	announceCalls int   // guarded by mu
 }
 
 func newLeader(m *mesh) *leader { return &leader{m: m, changed: make(chan struct{})} }
@@ -65,13 +65,14 @@ func (l *leader) AnnounceSigningKey(
 ) (revision.Revision, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.asked++
+	l.announceCalls++
 	if l.down != nil {
 		return revision.Revision{}, l.down
 	}
 	if !ed25519.Verify(pub, keyring.AnnouncementMessage("eu"), proof) {
 		return revision.Revision{}, fault.New(fault.Unauthenticated, "proof")
 	}
+
 	record, err := keyring.AnnounceSessionKey(*l.m.records.Nodes["eu"], pub, l.m.records.SigningKeys, time.Now())
 	if err != nil {
 		return revision.Revision{}, err
@@ -79,6 +80,7 @@ func (l *leader) AnnounceSigningKey(
 	if record.KID != kid {
 		return revision.Revision{}, fault.New(fault.Invalid, "kid %s, want %s", kid, record.KID)
 	}
+
 	l.commitLocked(func(c *keyring.Contents) {
 		record.Revision = l.m.at
 		c.SigningKeys[kid] = &record
@@ -86,14 +88,14 @@ func (l *leader) AnnounceSigningKey(
 	return l.m.at, nil
 }
 
-func (l *leader) times() int {
+func (l *leader) announceCount() int {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.asked
+	return l.announceCalls
 }
 
-// of returns the kids of eu's session keys in a state.
-func (l *leader) of(s keyring.SigningState) []string {
+// kidsInState returns the IDs of eu's session keys that are in state s.
+func (l *leader) kidsInState(s keyring.SigningState) []string {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	var kids []string
@@ -117,8 +119,8 @@ func (l *leader) promote(kid string) {
 	})
 }
 
-// rotating is a mesh within a synctest bubble whose node "eu" runs its keys.
-type rotating struct {
+// rotationFixture is a mesh in a synctest bubble whose node "eu" runs its session key rotation.
+type rotationFixture struct {
 	log bytes.Buffer // read it only after stop
 	*leader
 	dir  string
@@ -126,13 +128,14 @@ type rotating struct {
 	stop func()
 }
 
-func startRotation(t *testing.T) *rotating {
+func startRotation(t *testing.T) *rotationFixture {
 	m := newMesh(t)
 	m.now = time.Now()
 	for _, k := range m.records.SigningKeys {
 		k.ActiveAt = m.now
 	}
-	r := &rotating{leader: newLeader(m), dir: t.TempDir()}
+
+	r := &rotationFixture{leader: newLeader(m), dir: t.TempDir()}
 	r.open(t)
 	if err := r.keys.Add(m.private["eu"], m.records.SigningKeys[m.kid("eu")].Revision); err != nil {
 		t.Fatal(err)
@@ -141,7 +144,7 @@ func startRotation(t *testing.T) *rotating {
 	return r
 }
 
-func (r *rotating) open(t *testing.T) {
+func (r *rotationFixture) open(t *testing.T) {
 	keys, err := session.OpenKeys(session.KeysConfig{Node: "eu", Dir: r.dir, Sealer: sealer{},
 		Announcer: r.leader, Views: r.leader, Logger: slog.New(slog.NewTextHandler(&r.log, nil))})
 	if err != nil {
@@ -150,7 +153,7 @@ func (r *rotating) open(t *testing.T) {
 	r.keys = keys
 }
 
-func (r *rotating) start(t *testing.T) {
+func (r *rotationFixture) start(t *testing.T) {
 	ctx, cancel := context.WithCancel(context.Background())
 	var wg sync.WaitGroup
 	wg.Go(func() {
@@ -162,8 +165,8 @@ func (r *rotating) start(t *testing.T) {
 	synctest.Wait()
 }
 
-// signs returns the kid that a session is signed with now.
-func (r *rotating) signs(t *testing.T) string {
+// signingKID returns the ID of the key that currently signs new sessions.
+func (r *rotationFixture) signingKID(t *testing.T) string {
 	t.Helper()
 	_, s, err := session.NewMinter(r.keys, nil).Mint(r.Load(), session.Grant{Identity: ana()})
 	if err != nil {
@@ -172,7 +175,7 @@ func (r *rotating) signs(t *testing.T) string {
 	return s.KID
 }
 
-func (r *rotating) onDisk(t *testing.T) []string {
+func (r *rotationFixture) onDisk(t *testing.T) []string {
 	t.Helper()
 	files, err := filepath.Glob(filepath.Join(r.dir, "*"))
 	if err != nil {
@@ -184,32 +187,38 @@ func (r *rotating) onDisk(t *testing.T) []string {
 	return files
 }
 
-// announced → active → the old one verifies, then retires: at no time can the node not sign, and no private
-// half is left behind.
-func TestARotation(t *testing.T) {
+// A new key is announced and then activated, while the old key only verifies and then retires. The node
+// must be able to sign at all times, and no old private key may remain on disk.
+func TestSessionKeyRotationLifecycle(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := startRotation(t)
 		defer func() { r.stop() }()
-		first := r.signs(t)
+		first := r.signingKID(t)
+
 		time.Sleep(24*time.Hour*9/10 - time.Second)
-		if got := r.of(keyring.SigningAnnounced); len(got) != 0 {
-			t.Fatalf("announced early: %v", got)
+		if got := r.kidsInState(keyring.SigningAnnounced); len(got) != 0 {
+			t.Fatalf("keys announced before 90%% of the rotation period = %v, want none", got)
 		}
+
 		time.Sleep(24 * time.Hour / 10)
 		synctest.Wait()
-		next := r.of(keyring.SigningAnnounced)
-		if len(next) != 1 || r.signs(t) != first {
-			t.Fatalf("announced %v, signs with %s", next, r.signs(t))
+		next := r.kidsInState(keyring.SigningAnnounced)
+		if len(next) != 1 || r.signingKID(t) != first {
+			t.Fatalf("announced keys %v, signing key %s; want one announced key, and the first key still signing",
+				next, r.signingKID(t))
 		}
+
 		time.Sleep(time.Hour)
-		if r.times() != 1 {
-			t.Errorf("asked %d times while one is announced", r.times())
+		if r.announceCount() != 1 {
+			t.Errorf("announcements = %d, want 1 while the key awaits promotion", r.announceCount())
 		}
+
 		r.promote(next[0])
 		synctest.Wait()
-		if got := r.signs(t); got != next[0] {
-			t.Errorf("signs with %s, want %s", got, next[0])
+		if got := r.signingKID(t); got != next[0] {
+			t.Errorf("signing key after the promotion = %s, want %s", got, next[0])
 		}
+
 		r.commit(func(c *keyring.Contents) {
 			k := *c.SigningKeys[first]
 			k.State = keyring.SigningRetired
@@ -217,95 +226,106 @@ func TestARotation(t *testing.T) {
 		})
 		synctest.Wait()
 		if got := r.onDisk(t); len(got) != 1 || got[0] != next[0]+".key" {
-			t.Errorf("on disk: %v", got)
+			t.Errorf("files on disk after the old key retired = %v, want only the new key", got)
 		}
 	})
 }
 
-func TestWhatAsksForASuccessor(t *testing.T) {
-	for name, change := range map[string]func(r *rotating, k *keyring.SigningKey){
-		"an operator's rotation": func(_ *rotating, k *keyring.SigningKey) { k.RotateRequested = true },
-		"a revoked key":          func(_ *rotating, k *keyring.SigningKey) { k.State = keyring.SigningRevoked },
+func TestRotationRequestOrRevocationTriggersNewKey(t *testing.T) {
+	for name, change := range map[string]func(r *rotationFixture, k *keyring.SigningKey){
+		"an operator's rotation": func(_ *rotationFixture, k *keyring.SigningKey) { k.RotateRequested = true },
+		"a revoked key":          func(_ *rotationFixture, k *keyring.SigningKey) { k.State = keyring.SigningRevoked },
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				r := startRotation(t)
 				defer func() { r.stop() }()
-				first := r.signs(t)
+				first := r.signingKID(t)
+
 				r.commit(func(c *keyring.Contents) {
 					k := *c.SigningKeys[first]
 					change(r, &k)
 					c.SigningKeys[first] = &k
 				})
 				synctest.Wait()
-				if got := append(r.of(keyring.SigningAnnounced), r.of(keyring.SigningActive)...); r.times() != 1 {
-					t.Errorf("asked %d times; %v", r.times(), got)
+
+				if got := append(r.kidsInState(keyring.SigningAnnounced), r.kidsInState(keyring.SigningActive)...); r.announceCount() != 1 {
+					t.Errorf("announcements = %d, want 1; announced and active keys: %v", r.announceCount(), got)
 				}
-				r.signs(t) // a revoked key's successor signs at once
+				r.signingKID(t) // the successor of a revoked key signs immediately
 			})
 		})
 	}
 }
 
-// A leader that is away is asked again, for the same key, also after a restart.
-func TestALeaderThatIsAwayIsAskedAgain(t *testing.T) {
+// The node retries with the same key, even after a restart.
+func TestKeyAnnouncementIsRetriedWhileLeaderIsDown(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := startRotation(t)
 		defer func() { r.stop() }()
-		first := r.signs(t)
+		first := r.signingKID(t)
+
 		r.mu.Lock()
 		r.down = errors.New("no leader")
 		r.mu.Unlock()
-		for r.times() == 0 {
+		for r.announceCount() == 0 {
 			time.Sleep(time.Minute)
 		}
+
 		time.Sleep(10 * time.Minute)
 		files := r.onDisk(t)
-		if n := r.times(); len(files) != 2 || n < 5 || n > 60 {
-			t.Fatalf("%v on disk, asked %d times in ten minutes", files, n)
+		if n := r.announceCount(); len(files) != 2 || n < 5 || n > 60 {
+			t.Fatalf("files on disk %v, %d announcements in ten minutes; want 2 files and 5 to 60 announcements", files, n)
 		}
+
 		r.stop()
 		if log := r.log.String(); strings.Count(log, `level=INFO msg="cannot rotate`) != 1 ||
 			!strings.Contains(log, `level=ERROR msg="cannot rotate`) {
 			t.Errorf("want the first failure at INFO, and errors when it persists:\n%s", log)
 		}
+
 		r.open(t)
 		r.mu.Lock()
 		r.down = nil
 		r.mu.Unlock()
 		r.start(t)
-		next := r.of(keyring.SigningAnnounced)
+
+		next := r.kidsInState(keyring.SigningAnnounced)
 		if len(next) != 1 || len(r.onDisk(t)) != 2 || !bytes.Contains([]byte(files[0]+files[1]), []byte(next[0])) {
-			t.Errorf("announced %v, had %v", next, files)
+			t.Errorf("keys announced after the restart = %v, want exactly the pending key from the files %v", next, files)
 		}
-		if r.signs(t) != first {
-			t.Error("signs with a key that is only announced")
+		if r.signingKID(t) != first {
+			t.Error("the node signs with a key that is only announced, want the first key")
 		}
 	})
 }
 
-// The state was restored from before the key: its private half goes, and the node asks for a new one.
-func TestAKeyThatTheStateForgot(t *testing.T) {
+// If the state is restored from before the key existed, the node deletes the private key and announces a
+// new one.
+func TestKeyMissingFromStateIsReplaced(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := startRotation(t)
 		defer func() { r.stop() }()
-		first := r.signs(t)
+		first := r.signingKID(t)
+
 		r.commit(func(c *keyring.Contents) { delete(c.SigningKeys, first) })
 		synctest.Wait()
-		active := r.of(keyring.SigningActive)
-		if len(active) != 1 || active[0] == first || r.signs(t) != active[0] || len(r.onDisk(t)) != 1 {
-			t.Errorf("active %v, on disk %v", active, r.onDisk(t))
+
+		active := r.kidsInState(keyring.SigningActive)
+		if len(active) != 1 || active[0] == first || r.signingKID(t) != active[0] || len(r.onDisk(t)) != 1 {
+			t.Errorf("active keys %v, files on disk %v; want one new key that signs, and only its file", active, r.onDisk(t))
 		}
 	})
 }
 
-func TestPrivateHalvesOnDisk(t *testing.T) {
+func TestPrivateKeysAreSealedOnDisk(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	dir := filepath.Join(t.TempDir(), "session-keys")
 	open := func(node string) (*session.Keys, error) {
 		return session.OpenKeys(session.KeysConfig{Node: node, Dir: dir, Sealer: sealer{}})
 	}
+
 	keys, err := open("eu")
 	if err != nil {
 		t.Fatal(err)
@@ -315,34 +335,38 @@ func TestPrivateHalvesOnDisk(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	path := filepath.Join(dir, m.kid("eu")+".key")
 	info, err := os.Stat(path)
 	if err != nil || info.Mode().Perm() != 0o600 {
-		t.Fatalf("%v, %v", info.Mode(), err)
+		t.Fatalf("key file: mode %v, error %v; want mode 0600", info.Mode(), err)
 	}
 	content, err := os.ReadFile(path)
 	if err != nil || bytes.Contains(content, m.private["eu"].Seed()) ||
 		bytes.Contains(content, []byte(`"version":1`)) {
-		t.Error("not sealed")
+		t.Error("the key file is unreadable or contains plaintext, want it sealed")
 	}
+
 	reopened, err := open("eu")
 	if err != nil {
 		t.Fatal(err)
 	}
 	if _, s, err := session.NewMinter(reopened, m.clock).Mint(m.view,
 		session.Grant{Identity: ana()}); err != nil || s.KID != m.kid("eu") {
-		t.Errorf("after a restart: %v", err)
+		t.Errorf("Mint after a restart: got error %v, want a session signed with the stored key", err)
 	}
+
 	if _, err := open("bill"); err == nil {
-		t.Error("another node's file opened")
+		t.Error("OpenKeys accepted another node's key file, want an error")
 	}
 	moved := filepath.Join(dir, m.kid("bill")+".key")
 	if err := os.Rename(path, moved); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := open("eu"); err == nil {
-		t.Error("a file under another name opened")
+		t.Error("OpenKeys accepted a key file that was renamed to another key ID, want an error")
 	}
+
 	if err := os.Remove(moved); err != nil {
 		t.Fatal(err)
 	}
@@ -350,14 +374,14 @@ func TestPrivateHalvesOnDisk(t *testing.T) {
 		t.Fatal(err)
 	}
 	if _, err := open("eu"); err != nil {
-		t.Errorf("a torn file of a crash: %v", err)
+		t.Errorf("OpenKeys with a partial file from a crash: got error %v, want none", err)
 	}
 	if left, err := os.ReadDir(dir); err != nil || len(left) != 0 {
-		t.Errorf("left: %v, %v", left, err)
+		t.Errorf("files left = %v (error %v), want the partial file deleted", left, err)
 	}
 }
 
-func TestANewerKeyFileIsNotCalledDamaged(t *testing.T) {
+func TestKeyFileFromNewerVersionIsNotReportedAsDamaged(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	sealed, err := sealer{}.Seal([]byte(`{"version":2,"seed":{}}`), []byte("iapmesh/session-key/v1/eu/k"))
@@ -367,25 +391,28 @@ func TestANewerKeyFileIsNotCalledDamaged(t *testing.T) {
 	if err := os.WriteFile(filepath.Join(dir, "k.key"), sealed, 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	_, err = session.OpenKeys(session.KeysConfig{Node: "eu", Dir: dir, Sealer: sealer{}})
 	if !errors.Is(err, fileformat.ErrNewer) || bytes.Contains([]byte(err.Error()), []byte("damaged")) {
-		t.Errorf("%v, want that it is newer, and no advice for a damaged file", err)
+		t.Errorf("OpenKeys: got error %v, want ErrNewer without the word \"damaged\"", err)
 	}
 }
 
-func TestOnlyAProxyAsksForKeys(t *testing.T) {
+func TestQuarantinedNodeAnnouncesNoKeys(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := startRotation(t)
 		defer func() { r.stop() }()
+
 		r.commit(func(c *keyring.Contents) {
 			c.SigningKeys = maps.Clone(c.SigningKeys)
 			n := *c.Nodes["eu"]
 			n.State = keyring.NodeQuarantined
 			c.Nodes["eu"] = &n
 		})
+
 		time.Sleep(48 * time.Hour)
-		if r.times() != 0 {
-			t.Errorf("a quarantined node asked %d times", r.times())
+		if r.announceCount() != 0 {
+			t.Errorf("announcements by a quarantined node = %d, want 0", r.announceCount())
 		}
 	})
 }

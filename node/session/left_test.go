@@ -10,13 +10,14 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-// Who has left and kept a key signs for nobody; what it signed before it left counts until it is over,
-// whatever two clocks say of when.
-func TestANodeThatLeftSignsNoMore(t *testing.T) {
+// A node that has left cannot sign valid tokens, even if it kept its key. Tokens from before it left stay
+// valid until they expire, allowing for clock skew.
+func TestTokensSignedAfterNodeLeftAreRefused(t *testing.T) {
 	t.Parallel()
-	depart := func(m *mesh, after time.Duration) { // after the token was issued
+	depart := func(m *mesh, after time.Duration) { // after is relative to the token's issue time
 		m.editNode("eu", func(n *keyring.Node) { n.State, n.StateSince = keyring.NodeLeft, m.now.Add(after) })
 	}
+
 	for name, tc := range map[string]struct {
 		change func(m *mesh)
 		want   error
@@ -26,7 +27,7 @@ func TestANodeThatLeftSignsNoMore(t *testing.T) {
 		"before, as far as clocks can tell": {func(m *mesh) { depart(m, -keyring.Skew) }, nil},
 		"before": {func(m *mesh) { depart(m, -keyring.Skew-time.Second) },
 			session.ErrInvalid},
-		// Cut off, it has not heard.
+		// A partitioned node may not have learned that its key stopped signing.
 		"its key stopped before, it goes on": {func(m *mesh) { m.stopSigning(-time.Hour) }, nil},
 		"its key stopped before, it departs": {func(m *mesh) {
 			m.stopSigning(-time.Hour)
@@ -47,6 +48,7 @@ func TestANodeThatLeftSignsNoMore(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			cached, live := m.verifier(), session.NewLive(session.LiveConfig{Now: m.clock})
 			if _, err := cached.Verify(m.view, m.route("billing"), token); err != nil {
 				t.Fatal(err)
@@ -54,29 +56,32 @@ func TestANodeThatLeftSignsNoMore(t *testing.T) {
 			open, release := live.Register(t.Context(),
 				session.Entry{View: m.view, Session: s, Route: m.route("billing")})
 			defer release()
+
 			tc.change(m)
 			for how, v := range map[string]*session.Verifier{"cached": cached, "cold": m.verifier()} {
 				if _, err := v.Verify(m.view, m.route("billing"), token); !errors.Is(err, tc.want) {
-					t.Errorf("%s: %v, want %v", how, err, tc.want)
+					t.Errorf("Verify (%s): got error %v, want %v", how, err, tc.want)
 				}
 				if _, err := v.Identify(m.view, token); !errors.Is(err, tc.want) {
-					t.Errorf("%s, identify: %v, want %v", how, err, tc.want)
+					t.Errorf("Identify (%s): got error %v, want %v", how, err, tc.want)
 				}
 			}
+
 			var body string
 			if err := m.verifier().VerifyAs(m.view, m.route("billing"), session.Handoff("billing.example.com"),
 				ticket, &body); !errors.Is(err, tc.want) {
-				t.Errorf("a ticket: %v, want %v", err, tc.want)
+				t.Errorf("VerifyAs for a ticket: got error %v, want %v", err, tc.want)
 			}
+
 			live.Recheck(m.view)
 			if err := context.Cause(open); !errors.Is(err, tc.want) {
-				t.Errorf("what is open: %v, want %v", err, tc.want)
+				t.Errorf("cause for the open request = %v, want %v", err, tc.want)
 			}
 		})
 	}
 }
 
-// stopSigning puts eu's key down in favour of another.
+// stopSigning marks eu's key as replaced by another key at the given offset from now.
 func (m *mesh) stopSigning(at time.Duration) {
 	m.editKey(m.kid("eu"), func(k *keyring.SigningKey) {
 		stopped, err := keyring.StopSigning(*k, m.now.Add(at))

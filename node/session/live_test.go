@@ -22,33 +22,35 @@ import (
 
 var errDenied = fault.New(fault.Denied, "no longer in the group")
 
-// A node that is told that it was removed has another view of the revision that it has: a request that was
-// let through by the one ends, too.
-func TestNothingSlipsThroughBetweenTwoViewsOfOneRevision(t *testing.T) {
+// A node that learns of its own removal gets a new view with an unchanged revision. A request that the
+// earlier view allowed must still be canceled.
+func TestRegisterRechecksNewViewWithSameRevision(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	live := session.NewLive(session.LiveConfig{Node: "bill", Now: m.clock})
 	_, s := m.signIn("eu")
 	before := m.view
+
 	m.editNode("bill", func(n *keyring.Node) { n.State = keyring.NodeQuarantined })
-	told := *m.view
-	told.Revision = before.Revision
-	live.Recheck(&told)
+	sameRevision := *m.view
+	sameRevision.Revision = before.Revision
+	live.Recheck(&sameRevision)
+
 	ctx, release := live.Register(t.Context(),
 		session.Entry{View: before, Session: s, Route: m.route("billing")})
 	defer release()
 	if !errors.Is(context.Cause(ctx), session.ErrNodeEnded) {
-		t.Errorf("cause %v", context.Cause(ctx))
+		t.Errorf("cancellation cause = %v, want ErrNodeEnded", context.Cause(ctx))
 	}
 }
 
-func TestRecheckEndsWhatNoLongerHolds(t *testing.T) {
+func TestRecheckCancelsRequestsThatLostAccess(t *testing.T) {
 	t.Parallel()
 	deny := func(*state.View) error { return errDenied }
 	for name, tc := range map[string]struct {
 		decide func(*state.View) error
 		change func(m *mesh, s *session.Session)
-		want   error // the cause; nil: goes on
+		want   error // the cancellation cause; nil if the request continues
 	}{
 		"nothing changed": {deny, func(m *mesh, _ *session.Session) { m.commit(func(*keyring.Contents) {}) }, nil},
 		"session revoked": {nil,
@@ -57,12 +59,12 @@ func TestRecheckEndsWhatNoLongerHolds(t *testing.T) {
 			m.revoke(keyring.RevokeSubject,
 				s.Identity.Subject, false)
 		}, session.ErrRevoked},
-		"minting node out": {nil, func(m *mesh, _ *session.Session) { m.nodeState(keyring.NodeQuarantined) },
+		"minting node out": {nil, func(m *mesh, _ *session.Session) { m.setEUNodeState(keyring.NodeQuarantined) },
 			session.ErrRevoked},
 		"minting node left": {nil, func(m *mesh, _ *session.Session) {
-			m.nodeState(keyring.NodeLeft)
+			m.setEUNodeState(keyring.NodeLeft)
 		}, nil},
-		"signing key revoked": {nil, func(m *mesh, _ *session.Session) { m.keyState(keyring.SigningRevoked) },
+		"signing key revoked": {nil, func(m *mesh, _ *session.Session) { m.setEUKeyState(keyring.SigningRevoked) },
 			session.ErrRevoked},
 		"this node out": {nil, func(m *mesh, _ *session.Session) {
 			m.editNode("bill", func(n *keyring.Node) { n.State = keyring.NodeQuarantined })
@@ -85,6 +87,7 @@ func TestRecheckEndsWhatNoLongerHolds(t *testing.T) {
 				live := session.NewLive(session.LiveConfig{Node: "bill", Now: m.clock})
 				_, s := m.signIn("eu")
 				e := session.Entry{View: m.view, Session: s, Route: m.route("billing"), Decide: tc.decide}
+
 				var ctx context.Context
 				var release func()
 				if late {
@@ -97,41 +100,43 @@ func TestRecheckEndsWhatNoLongerHolds(t *testing.T) {
 					live.Recheck(m.view)
 				}
 				defer release()
+
 				if tc.want == nil {
 					if ctx.Err() != nil {
-						t.Errorf("ended: %v", context.Cause(ctx))
+						t.Errorf("the request was canceled with %v, want it to continue", context.Cause(ctx))
 					}
 					return
 				}
 				if !errors.Is(context.Cause(ctx), tc.want) {
-					t.Errorf("cause %v, want %v", context.Cause(ctx), tc.want)
+					t.Errorf("cancellation cause = %v, want %v", context.Cause(ctx), tc.want)
 				}
 			})
 		}
 	}
 }
 
-// A request that was let through by a newer view than the one being gone through is not ended by the older
-// one.
-func TestAnOlderViewEndsNothingOfANewerOne(t *testing.T) {
+// A recheck with an older view must not cancel a request that a newer view allowed.
+func TestRecheckWithOlderViewKeepsNewerRequest(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	old := m.view
 	m.join("new", "")
 	_, s := m.signIn("new")
+
 	live := session.NewLive(session.LiveConfig{Now: m.clock})
 	ctx, release := live.Register(t.Context(),
 		session.Entry{View: m.view, Session: s, Route: m.route("billing")})
 	defer release()
+
 	live.Recheck(old)
 	if ctx.Err() != nil {
-		t.Errorf("ended: %v", context.Cause(ctx))
+		t.Errorf("the request was canceled with %v, want it to continue", context.Cause(ctx))
 	}
 }
 
-// A view arrives while the decision of each minute is under way, as when a membership is extended in its last
-// moment.
-func TestARefusalByAReplacedViewIsDecidedAgain(t *testing.T) {
+// A new view arrives during the re-evaluation that runs every minute, as when a membership is extended at
+// the last moment.
+func TestDenialFromReplacedViewIsReevaluated(t *testing.T) {
 	t.Parallel()
 	for name, want := range map[string]error{"the new view allows": nil, "it refuses, too": errDenied} {
 		t.Run(name, func(t *testing.T) {
@@ -143,6 +148,7 @@ func TestARefusalByAReplacedViewIsDecidedAgain(t *testing.T) {
 				live := session.NewLive(session.LiveConfig{})
 				go live.Run(t.Context())
 				live.Recheck(old)
+
 				var replaced atomic.Bool
 				open, release := live.Register(t.Context(), session.Entry{View: old, Route: m.route("billing"),
 					Decide: func(view *state.View) error {
@@ -154,21 +160,23 @@ func TestARefusalByAReplacedViewIsDecidedAgain(t *testing.T) {
 						return errDenied
 					}})
 				defer release()
+
 				time.Sleep(time.Minute + time.Second)
 				if cause := context.Cause(open); !replaced.Load() || !errors.Is(cause, want) {
-					t.Errorf("the cause is %v, want %v; the view was replaced: %t", cause, want, replaced.Load())
+					t.Errorf("cancellation cause = %v, want %v; view replaced = %t, want true", cause, want, replaced.Load())
 				}
 			})
 		})
 	}
 }
 
-func TestStatsCountWhatIsOpen(t *testing.T) {
+func TestStatsCountOpenSessionsRequestsAndStreams(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	live := session.NewLive(session.LiveConfig{Now: m.clock})
 	_, one := m.signIn("eu")
 	_, two := m.signIn("eu")
+
 	var releases []func()
 	for _, e := range []session.Entry{{Session: one}, {Session: one, Stream: true}, {Session: two},
 		{Stream: true}} {
@@ -176,23 +184,25 @@ func TestStatsCountWhatIsOpen(t *testing.T) {
 		_, release := live.Register(t.Context(), e)
 		releases = append(releases, release)
 	}
+
 	if diff := cmp.Diff(session.Stats{Sessions: 2, Requests: 2, Streams: 2}, live.Stats(nil)); diff != "" {
-		t.Error(diff)
+		t.Errorf("Stats differ (-want +got):\n%s", diff)
 	}
 	recent := slices.Values([]string{one.ID, "another"})
 	if diff := cmp.Diff(session.Stats{Sessions: 3, Requests: 2, Streams: 2}, live.Stats(recent)); diff != "" {
-		t.Error(diff)
+		t.Errorf("Stats with recent sessions differ (-want +got):\n%s", diff)
 	}
+
 	for _, release := range releases {
 		release()
-		release() // twice does no harm
+		release() // a second release must be harmless
 	}
 	if diff := cmp.Diff(session.Stats{}, live.Stats(nil)); diff != "" {
-		t.Error(diff)
+		t.Errorf("Stats after the release differ (-want +got):\n%s", diff)
 	}
 }
 
-func TestTimeEndsWhatViewsDoNot(t *testing.T) {
+func TestTimeConditionsAndExpiryCancelOpenRequests(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := newMesh(t)
 		m.now = time.Now()
@@ -204,11 +214,13 @@ func TestTimeEndsWhatViewsDoNot(t *testing.T) {
 				t.Error(err)
 			}
 		})
+
 		began := time.Now()
 		_, s := m.signIn("eu")
 		open, release := live.Register(ctx, session.Entry{View: m.view, Session: s, Route: m.route("billing"),
 			Stream: true})
 		defer release()
+
 		officeHours := began.Add(30 * time.Minute)
 		office, release2 := live.Register(ctx, session.Entry{View: m.view, Route: m.route("billing"),
 			Decide: func(*state.View) error {
@@ -221,26 +233,31 @@ func TestTimeEndsWhatViewsDoNot(t *testing.T) {
 
 		<-office.Done()
 		if after := time.Since(began); !errors.Is(context.Cause(office), errDenied) || after > 31*time.Minute {
-			t.Errorf("a condition on time: %v after %s", context.Cause(office), after)
+			t.Errorf("request with a time condition: canceled with %v after %s, want errDenied within 31m",
+				context.Cause(office), after)
 		}
+
 		<-open.Done()
 		end := time.Hour + keyring.Skew
 		if after := time.Since(began); !errors.Is(context.Cause(open), session.ErrExpired) ||
 			after < end-time.Second || after > end+2*time.Second {
-			t.Errorf("a stream past exp: %v after %s", context.Cause(open), after)
+			t.Errorf("stream with an expiring token: canceled with %v after %s, want ErrExpired after about %s",
+				context.Cause(open), after, end)
 		}
+
 		cancel()
 		wg.Wait()
 	})
 }
 
-// Whatever the interleaving, nothing that is open survives the view that revokes it.
-func TestNothingSlipsThrough(t *testing.T) {
+// However Register and Recheck interleave, no request may survive the view that revokes its session.
+func TestConcurrentRegisterNeverMissesRevocation(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	_, s := m.signIn("eu")
 	good, route := m.view, m.route("billing")
 	bad := m.revoke(keyring.RevokeSession, s.ID, false)
+
 	for range 200 {
 		live := session.NewLive(session.LiveConfig{Now: m.clock})
 		var open atomic.Int64
@@ -253,7 +270,7 @@ func TestNothingSlipsThrough(t *testing.T) {
 					wg.Go(func() {
 						<-ctx.Done()
 						if !errors.Is(context.Cause(ctx), session.ErrRevoked) {
-							t.Errorf("cause %v", context.Cause(ctx))
+							t.Errorf("cancellation cause = %v, want ErrRevoked", context.Cause(ctx))
 						}
 						release()
 						open.Add(-1)
@@ -261,15 +278,16 @@ func TestNothingSlipsThrough(t *testing.T) {
 				}
 			})
 		}
+
 		wg.Go(func() { live.Recheck(bad) })
-		wg.Wait() // hangs if one slips through
+		wg.Wait() // hangs if a request misses the revocation
 		if n := open.Load(); n != 0 {
-			t.Fatalf("%d still open", n)
+			t.Fatalf("requests still open = %d, want 0", n)
 		}
 	}
 }
 
-func TestADecisionDoesNotHideWhyAccessHasEnded(t *testing.T) {
+func TestHoldsErrorTakesPrecedenceOverDecideError(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := newMesh(t)
 		_, s, err := session.NewMinter(m.keys["eu"], time.Now).Mint(m.view,
@@ -277,12 +295,14 @@ func TestADecisionDoesNotHideWhyAccessHasEnded(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		live := session.NewLive(session.LiveConfig{})
 		ctx, cancel := context.WithCancel(t.Context())
 		var running sync.WaitGroup
 		defer running.Wait()
 		defer cancel()
-		running.Go(func() { _ = live.Run(ctx) }) // it has no error
+		running.Go(func() { _ = live.Run(ctx) }) // Run never returns an error
+
 		var decided atomic.Bool
 		open, release := live.Register(ctx, session.Entry{View: m.view, Session: s, Route: m.route("billing"),
 			Decide: func(*state.View) error {
@@ -296,16 +316,17 @@ func TestADecisionDoesNotHideWhyAccessHasEnded(t *testing.T) {
 				return nil
 			}})
 		defer release()
+
 		<-open.Done()
 		if cause := context.Cause(open); !errors.Is(cause, session.ErrNodeEnded) {
-			t.Errorf("it has ended with %v", cause)
+			t.Errorf("cancellation cause = %v, want ErrNodeEnded", cause)
 		}
 	})
 }
 
-// A WebSocket that is open all day outlives its tokens, is decided again with each one, and ends with the
-// sign-in.
-func TestAStreamContinuesWithTheNextToken(t *testing.T) {
+// A WebSocket that stays open all day outlives its tokens. It is re-evaluated with each new token, and ends
+// when the sign-in expires.
+func TestStreamSurvivesTokenRenewalsUntilSignInExpires(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := newMesh(t)
 		minter := session.NewMinter(m.keys["eu"], time.Now)
@@ -319,6 +340,7 @@ func TestAStreamContinuesWithTheNextToken(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		live := session.NewLive(session.LiveConfig{Redecide: 1000 * time.Hour})
 		live.Recheck(m.view)
 		ctx, cancel := context.WithCancel(t.Context())
@@ -328,31 +350,34 @@ func TestAStreamContinuesWithTheNextToken(t *testing.T) {
 				t.Error(err)
 			}
 		})
+
 		var renewed, decided atomic.Int64
 		open, release := live.Register(ctx, session.Entry{View: m.view, Session: s, Route: m.route("billing"),
 			Stream: true,
 			Decide: func(*state.View) error { decided.Add(1); return nil },
 			Renew: func(context.Context) (*session.Session, error) {
-				if renewed.Add(1) == 3 { // nobody answers once
+				if renewed.Add(1) == 3 { // one renewal fails
 					return nil, fault.New(fault.Unavailable, "no leader")
 				}
 				return mint()
 			}})
 		defer release()
+
 		<-open.Done()
 		if after := time.Since(signedIn); !errors.Is(context.Cause(open), session.ErrExpired) ||
 			after < 12*time.Hour || after > 12*time.Hour+2*keyring.Skew {
-			t.Errorf("%v after %s", context.Cause(open), after)
+			t.Errorf("the stream was canceled with %v after %s, want ErrExpired after about 12h", context.Cause(open), after)
 		}
 		if n := decided.Load(); n < 20 {
-			t.Errorf("decided %d times", n)
+			t.Errorf("the stream was re-evaluated %d times, want at least 20", n)
 		}
+
 		cancel()
 		wg.Wait()
 	})
 }
 
-func TestARequestOfTheLastMomentWaitsForItsRenewal(t *testing.T) {
+func TestRequestAtTokenExpiryWaitsForRenewal(t *testing.T) {
 	for name, c := range map[string]struct{ stream, renewed, lasts bool }{
 		"renewed": {false, true, true}, "not renewed": {false, false, false}, "a stream": {true, true, false},
 	} {
@@ -367,6 +392,7 @@ func TestARequestOfTheLastMomentWaitsForItsRenewal(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			time.Sleep(time.Until(s.Expires.Add(keyring.Skew - time.Millisecond)))
 			live := session.NewLive(session.LiveConfig{})
 			go func() { _ = live.Run(t.Context()) }()
@@ -380,9 +406,10 @@ func TestARequestOfTheLastMomentWaitsForItsRenewal(t *testing.T) {
 					return mint()
 				}})
 			defer release()
+
 			time.Sleep(4*time.Second + time.Millisecond)
 			if cause := context.Cause(open); (cause == nil) != c.lasts {
-				t.Errorf("%s: %v", name, cause)
+				t.Errorf("%s: cancellation cause = %v, want the request to continue: %v", name, cause, c.lasts)
 			}
 		})
 	}

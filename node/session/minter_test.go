@@ -18,8 +18,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// What docs/protocols.md says of a session token, field by field.
-func TestTokenIsWhatTheProtocolSays(t *testing.T) {
+// The expected header and claims are those that docs/protocols.md specifies for a session token.
+func TestSessionTokenMatchesProtocolDocumentation(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	token, _, err := m.minter("eu").Mint(m.view, session.Grant{
@@ -28,6 +28,7 @@ func TestTokenIsWhatTheProtocolSays(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	parsed, err := jose.ParseSignedCompact(token, []jose.SignatureAlgorithm{jose.EdDSA})
 	if err != nil {
 		t.Fatal(err)
@@ -36,18 +37,19 @@ func TestTokenIsWhatTheProtocolSays(t *testing.T) {
 	krev := m.records.SigningKeys[m.kid("eu")].Revision.String()
 	if h.KeyID != m.kid("eu") || h.ExtraHeaders["typ"] != "iapmesh-session+jwt" ||
 		h.ExtraHeaders["krev"] != krev {
-		t.Errorf("header %+v, want krev %s", h, krev)
+		t.Errorf("token header = %+v, want eu's kid, typ iapmesh-session+jwt and krev %s", h, krev)
 	}
+
 	got := string(parsed.UnsafePayloadWithoutVerification())
 	want := fmt.Sprintf(
 		`{"iss":"https://mesh.example.com","aud":"session","iat":%d,"exp":%d,"sub":"okta/00u1","groups":[],"sid":"s1","rev":"1.3","signed_in":%[1]d,"checked":%[1]d}`,
 		m.now.Unix(), m.now.Add(time.Hour).Unix())
 	if diff := cmp.Diff(want, got); diff != "" {
-		t.Error(diff)
+		t.Errorf("token claims differ (-want +got):\n%s", diff)
 	}
 }
 
-func TestMintRefuses(t *testing.T) {
+func TestMintRefusesInvalidGrantOrState(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		change func(m *mesh, g *session.Grant)
@@ -70,9 +72,9 @@ func TestMintRefuses(t *testing.T) {
 		"too many groups": {func(_ *mesh, g *session.Grant) { g.Identity.Groups = groups(1000) }, fault.Invalid,
 			nil},
 		"no settings": {func(m *mesh, _ *session.Grant) { m.apply(zoneYAML) }, fault.Unavailable, nil},
-		"quarantined": {func(m *mesh, _ *session.Grant) { m.nodeState(keyring.NodeQuarantined) },
+		"quarantined": {func(m *mesh, _ *session.Grant) { m.setEUNodeState(keyring.NodeQuarantined) },
 			fault.Unavailable, nil},
-		"key not active": {func(m *mesh, _ *session.Grant) { m.keyState(keyring.SigningVerifyOnly) },
+		"key not active": {func(m *mesh, _ *session.Grant) { m.setEUKeyState(keyring.SigningVerifyOnly) },
 			fault.Unavailable, nil},
 		"key of another": {func(m *mesh, _ *session.Grant) {
 			m.editKey(m.kid("eu"), func(k *keyring.SigningKey) { k.Node = "bill" })
@@ -85,23 +87,23 @@ func TestMintRefuses(t *testing.T) {
 			tc.change(m, &g)
 			_, _, err := m.minter("eu").Mint(m.view, g)
 			if !fault.Is(err, tc.kind) || (tc.is != nil && !errors.Is(err, tc.is)) {
-				t.Errorf("%v (%v)", err, fault.KindOf(err))
+				t.Errorf("Mint: got error %v (kind %v), want kind %v and sentinel %v", err, fault.KindOf(err), tc.kind, tc.is)
 			}
 		})
 	}
 }
 
-func TestTokenLifeIsTheSettings(t *testing.T) {
+func TestTokenLifetimeFollowsSettings(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	m.apply(settingsYAML + "session: {token: 10m}\n" + strings.TrimPrefix(routesYAML, "\n"))
 	_, s := m.signIn("eu")
 	if life := s.Expires.Sub(s.IssuedAt); life != 10*time.Minute {
-		t.Errorf("%s", life)
+		t.Errorf("token lifetime = %s, want 10m", life)
 	}
 }
 
-func TestTheLargestTokenFits(t *testing.T) {
+func TestTokenWith200GroupsIsAccepted(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	who := ana()
@@ -110,9 +112,10 @@ func TestTheLargestTokenFits(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if s, err := m.verifier().Verify(m.view, m.route("billing"), token); err != nil ||
 		len(s.Identity.Groups) != 200 {
-		t.Errorf("%d bytes: %v", len(token), err)
+		t.Errorf("Verify of a token of %d bytes: error %v; want a session with 200 groups", len(token), err)
 	}
 }
 

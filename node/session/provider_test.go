@@ -17,13 +17,13 @@ name: partner
 oidc: {issuer: https://partner.example.com, client_id: iapmesh}
 `
 
-// A user of one provider is nobody to a route that names another: a partner's provider must not vouch for the
-// staff's applications.
-func TestARouteTakesSessionsOfItsProvidersAlone(t *testing.T) {
+// A route must refuse users of a provider that it does not list, so that a partner's provider cannot grant
+// access to the staff's applications.
+func TestRouteAcceptsOnlySessionsOfItsProviders(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		providers string
-		taken     bool
+		accepted  bool
 	}{
 		"its own":        {"identity_providers: [okta]", true},
 		"one of several": {"identity_providers: [partner, okta]", true},
@@ -48,21 +48,22 @@ func TestARouteTakesSessionsOfItsProvidersAlone(t *testing.T) {
 
 			_, err := verifier.Verify(m.view, m.route("billing"), token)
 			cause := context.Cause(ctx)
-			if tc.taken {
+			if tc.accepted {
 				if err != nil || cause != nil {
-					t.Errorf("verify: %v; open: %v", err, cause)
+					t.Errorf("Verify error %v, cancellation cause of the open request %v; want neither", err, cause)
 				}
 				return
 			}
+
 			var other *session.ProviderError
 			if !errors.As(err, &other) || other.Session.ID != s.ID || !fault.Is(err, fault.Denied) {
-				t.Errorf("verify: %v", err)
+				t.Errorf("Verify: got error %v, want a ProviderError of kind Denied with the session", err)
 			}
 			if !errors.As(cause, &other) || !fault.Is(cause, fault.Denied) {
-				t.Errorf("open: %v", cause)
+				t.Errorf("cancellation cause of the open request = %v, want a ProviderError of kind Denied", cause)
 			}
 			if _, err := verifier.Identify(m.view, token); err != nil {
-				t.Errorf("identify: %v", err)
+				t.Errorf("Identify: got error %v, want none", err)
 			}
 		})
 	}

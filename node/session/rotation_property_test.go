@@ -12,10 +12,9 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// Whatever rotations are asked for, however long views lag and time takes: a token is accepted by every node
-// from the moment it is minted until it is over. Nobody is logged out by a rotation, and nobody is told to
-// wait.
-func TestARotationNeverRefusesAToken(t *testing.T) {
+// For any sequence of rotations, view delays and elapsed time, every node must accept a token from the
+// moment it is minted until it expires. A rotation must never sign a user out or make a request wait.
+func TestKeyRotationNeverInvalidatesToken(t *testing.T) {
 	t.Parallel()
 	rapid.Check(t, func(rt *rapid.T) {
 		m := newMesh(t)
@@ -24,21 +23,24 @@ func TestARotationNeverRefusesAToken(t *testing.T) {
 			expires time.Time
 		}
 		var tokens []minted
-		nodes := []string{"eu", "us", "ap"} // eu mints; all verify, each by a view of its own
+
+		nodes := []string{"eu", "us", "ap"} // eu mints tokens, and each node verifies them with its own view
 		views := map[string]*state.View{}
 		verifiers := map[string]*session.Verifier{}
 		for _, n := range nodes {
 			views[n], verifiers[n] = m.view, m.verifier()
 		}
-		known := map[string]time.Time{} // key → since when eu knows that it signs no more
-		hears := func(n string) {
+
+		stopSeenAt := map[string]time.Time{} // by key ID: when eu learned that the key no longer signs
+		deliverView := func(n string) {
 			views[n] = m.view
 			for _, k := range m.view.Keyring.SigningKeys {
-				if n == "eu" && k.State == keyring.SigningVerifyOnly && known[k.KID].IsZero() {
-					known[k.KID] = m.now
+				if n == "eu" && k.State == keyring.SigningVerifyOnly && stopSeenAt[k.KID].IsZero() {
+					stopSeenAt[k.KID] = m.now
 				}
 			}
 		}
+
 		write := func(changed ...keyring.SigningKey) {
 			m.commit(func(c *keyring.Contents) {
 				for _, k := range changed {
@@ -47,6 +49,7 @@ func TestARotationNeverRefusesAToken(t *testing.T) {
 				}
 			})
 		}
+
 		anyKey := func(state keyring.SigningState) *keyring.SigningKey {
 			for _, k := range m.records.SigningKeys {
 				if k.Node == "eu" && k.State == state {
@@ -55,15 +58,16 @@ func TestARotationNeverRefusesAToken(t *testing.T) {
 			}
 			return nil
 		}
+
 		rt.Repeat(map[string]func(*rapid.T){
 			"time passes": func(rt *rapid.T) {
 				m.now = m.now.Add(time.Duration(rapid.IntRange(1, 40).Draw(rt, "minutes")) * time.Minute)
 			},
-			"a view arrives": func(rt *rapid.T) { hears(rapid.SampledFrom(nodes).Draw(rt, "node")) },
+			"a view arrives": func(rt *rapid.T) { deliverView(rapid.SampledFrom(nodes).Draw(rt, "node")) },
 			"sign in": func(rt *rapid.T) {
 				token, s, err := m.minter("eu").Mint(views["eu"], session.Grant{Identity: ana()})
 				if err != nil {
-					rt.Fatalf("eu cannot mint: %v", err)
+					rt.Fatalf("Mint on eu: %v", err)
 				}
 				tokens = append(tokens, minted{token, s.Expires})
 			},
@@ -74,7 +78,7 @@ func TestARotationNeverRefusesAToken(t *testing.T) {
 				}
 				k, err := keyring.AnnounceSessionKey(*m.records.Nodes["eu"], public, m.records.SigningKeys, m.now)
 				if err != nil {
-					return // one is announced already
+					return // a key is already announced
 				}
 				write(k)
 				if err := m.keys["eu"].Add(private, m.at); err != nil {
@@ -101,7 +105,7 @@ func TestARotationNeverRefusesAToken(t *testing.T) {
 			},
 			"sweep": func(*rapid.T) {
 				if k := anyKey(keyring.SigningVerifyOnly); k != nil {
-					if swept, over := keyring.SweepSigningKey(*k, known[k.KID], m.now); over {
+					if swept, over := keyring.SweepSigningKey(*k, stopSeenAt[k.KID], m.now); over {
 						write(swept)
 					}
 				}
@@ -113,7 +117,7 @@ func TestARotationNeverRefusesAToken(t *testing.T) {
 					}
 					for _, n := range nodes {
 						if _, err := verifiers[n].Verify(views[n], views[n].Config.Route("billing"), token.token); err != nil {
-							rt.Fatalf("token %d, until %s, at %s on %s: %v", i, token.expires, m.now, n, err)
+							rt.Fatalf("token %d (valid until %s) was refused at %s on node %s: %v", i, token.expires, m.now, n, err)
 						}
 					}
 				}

@@ -13,9 +13,9 @@ import (
 )
 
 // untilAnnouncement returns how long the node takes to announce a key, to the minute.
-func (r *rotating) untilAnnouncement() time.Duration {
+func (r *rotationFixture) untilAnnouncement() time.Duration {
 	began := time.Now()
-	for before := r.times(); r.times() == before; {
+	for before := r.announceCount(); r.announceCount() == before; {
 		time.Sleep(time.Minute)
 		synctest.Wait()
 	}
@@ -38,7 +38,7 @@ func TestScheduledRotationsSpreadOutAndAreNeverLate(t *testing.T) {
 		t.Errorf("successors were announced after %v to %v, want 90 to 99 %% of %v", first, last, interval)
 	}
 	if last-first < 15*time.Minute {
-		t.Errorf("all proxies rotated within %v", last-first)
+		t.Errorf("all proxies rotated within %v, want them spread over at least 15m", last-first)
 	}
 }
 
@@ -46,7 +46,7 @@ func TestRestartKeepsTheRotationTime(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := startRotation(t)
 		defer func() { r.stop() }()
-		first := r.signs(t)
+		first := r.signingKID(t)
 		want := r.untilAnnouncement()
 
 		for range 3 {
@@ -92,7 +92,7 @@ func TestNodeWithManyValidKeysDoesNotRotateEarly(t *testing.T) {
 		}
 
 		if got := r.untilAnnouncement(); got != resource.DefaultKeyRotation {
-			t.Errorf("the successor was announced after %v, want the whole interval", got)
+			t.Errorf("the successor was announced after %v, want the full rotation interval", got)
 		}
 	})
 }

@@ -13,7 +13,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// feed is a store that yields what tests commit.
+// feed is a fake store whose Watch yields the changes that a test sends.
 type feed chan store.Change
 
 func (f feed) Watch(ctx context.Context, _ store.Revision) iter.Seq2[store.Change, error] {
@@ -32,7 +32,8 @@ func (f feed) Watch(ctx context.Context, _ store.Revision) iter.Seq2[store.Chang
 	}
 }
 
-// source is a real Source that has reached a view; commit brings it to another, and returns once it is there.
+// source starts a real state.Source at the view first. The returned function advances the source to another
+// view, and returns once the source has reached it.
 func (m *mesh) source(first *state.View) (*state.Source, func(*state.View)) {
 	m.t.Helper()
 	ctx, cancel := context.WithCancel(context.Background())
@@ -42,28 +43,30 @@ func (m *mesh) source(first *state.View) (*state.Source, func(*state.View)) {
 	go func() {
 		defer close(done)
 		if err := s.Run(ctx); err != nil {
-			m.t.Errorf("source: %v", err)
+			m.t.Errorf("Source.Run: %v", err)
 		}
 	}()
 	m.t.Cleanup(func() { cancel(); <-done })
+
 	commit := func(v *state.View) {
 		f <- store.Change{Revision: v.Revision, Reset: true, Entries: m.entries(v)}
 		if _, err := s.WaitRevision(ctx, v.Revision); err != nil {
-			m.t.Errorf("source: %v", err)
+			m.t.Errorf("Source.WaitRevision: %v", err)
 		}
 	}
 	commit(first)
 	return s, commit
 }
 
-// entries writes a view as the store holds it.
+// entries converts a view into store entries.
 func (m *mesh) entries(v *state.View) []store.Entry {
 	var entries []store.Entry
 	add := func(e store.Entry, at store.Revision) {
 		e.Revision = at
 		entries = append(entries, e)
 	}
-	// Without it, a Source has no view.
+
+	// A Source has no view until the mesh record exists.
 	add(state.PutMesh(keyring.Mesh{ID: "m", TrustDomain: "mesh.example.com", CreatedAt: m.now}), v.Revision)
 	for _, n := range v.Keyring.Nodes {
 		add(state.PutNode(n), v.Revision)
@@ -76,6 +79,7 @@ func (m *mesh) entries(v *state.View) []store.Entry {
 			add(state.PutRevocation(r), r.Revision)
 		}
 	}
+
 	docs, err := resource.Parse("mesh.yaml", []byte(settingsYAML+routesYAML))
 	if err != nil {
 		m.t.Error(err)

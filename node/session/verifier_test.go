@@ -22,7 +22,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-func TestASessionMeansTheSameOnEveryNode(t *testing.T) {
+func TestVerifiedSessionEqualsMintedSession(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	token, minted := m.signIn("eu")
@@ -30,26 +30,29 @@ func TestASessionMeansTheSameOnEveryNode(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if diff := cmp.Diff(minted, verified, cmpopts.IgnoreUnexported(session.Session{}),
 		cmpopts.EquateApproxTime(0)); diff != "" {
-		t.Errorf("minted and verified differ:\n%s", diff)
+		t.Errorf("sessions differ (-minted +verified):\n%s", diff)
 	}
+
 	want := &session.Session{
 		Identity: ana(), ID: minted.ID, Minted: m.at, KID: m.kid("eu"), MintingNode: "eu", MintingKey: "key-of-eu",
 		IssuedAt: m.now, Expires: m.now.Add(time.Hour), SignedInAt: m.now, CheckedAt: m.now,
 	}
 	if diff := cmp.Diff(want, verified, cmpopts.IgnoreUnexported(session.Session{}),
 		cmpopts.EquateApproxTime(0)); diff != "" {
-		t.Errorf("verified:\n%s", diff)
+		t.Errorf("verified session differs (-want +got):\n%s", diff)
 	}
 }
 
-// What a view can change about a token that was good, once with its signature in the cache and once without.
-func TestPermissionIsLookedUpInTheView(t *testing.T) {
+// Each case changes the view after a valid token was minted. The token is verified both with its signature
+// in the cache and without.
+func TestVerifyUsesCurrentView(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		change func(m *mesh, s *session.Session)
-		want   error // nil: still good
+		want   error // nil if the token stays valid
 	}{
 		"nothing": {func(m *mesh, _ *session.Session) { m.commit(func(*keyring.Contents) {}) }, nil},
 		"session revoked": {func(m *mesh, s *session.Session) { m.revoke(keyring.RevokeSession, s.ID, false) },
@@ -70,13 +73,13 @@ func TestPermissionIsLookedUpInTheView(t *testing.T) {
 			m.revoke(keyring.RevokeSubject, "okta/00u2",
 				true)
 		}, nil},
-		"node quarantined": {func(m *mesh, _ *session.Session) { m.nodeState(keyring.NodeQuarantined) },
+		"node quarantined": {func(m *mesh, _ *session.Session) { m.setEUNodeState(keyring.NodeQuarantined) },
 			session.ErrRevoked},
-		"node revoked": {func(m *mesh, _ *session.Session) { m.nodeState(keyring.NodeRevoked) },
+		"node revoked": {func(m *mesh, _ *session.Session) { m.setEUNodeState(keyring.NodeRevoked) },
 			session.ErrRevoked},
-		"node left":            {func(m *mesh, _ *session.Session) { m.nodeState(keyring.NodeLeft) }, nil},
-		"node expired":         {func(m *mesh, _ *session.Session) { m.nodeState(keyring.NodeExpired) }, nil},
-		"node state not known": {func(m *mesh, _ *session.Session) { m.nodeState("") }, session.ErrInvalid},
+		"node left":            {func(m *mesh, _ *session.Session) { m.setEUNodeState(keyring.NodeLeft) }, nil},
+		"node expired":         {func(m *mesh, _ *session.Session) { m.setEUNodeState(keyring.NodeExpired) }, nil},
+		"node state not known": {func(m *mesh, _ *session.Session) { m.setEUNodeState("") }, session.ErrInvalid},
 		"node gone": {func(m *mesh, _ *session.Session) {
 			m.commit(func(c *keyring.Contents) { delete(c.Nodes, "eu") })
 		}, session.ErrInvalid},
@@ -86,11 +89,11 @@ func TestPermissionIsLookedUpInTheView(t *testing.T) {
 		"selector narrowed": {func(m *mesh, _ *session.Session) {
 			m.editNode("eu", func(n *keyring.Node) { n.RouteSelector = "payroll" })
 		}, session.ErrInvalid},
-		"key announced":   {func(m *mesh, _ *session.Session) { m.keyState(keyring.SigningAnnounced) }, nil},
-		"key verify only": {func(m *mesh, _ *session.Session) { m.keyState(keyring.SigningVerifyOnly) }, nil},
-		"key retired": {func(m *mesh, _ *session.Session) { m.keyState(keyring.SigningRetired) },
+		"key announced":   {func(m *mesh, _ *session.Session) { m.setEUKeyState(keyring.SigningAnnounced) }, nil},
+		"key verify only": {func(m *mesh, _ *session.Session) { m.setEUKeyState(keyring.SigningVerifyOnly) }, nil},
+		"key retired": {func(m *mesh, _ *session.Session) { m.setEUKeyState(keyring.SigningRetired) },
 			session.ErrInvalid},
-		"key revoked": {func(m *mesh, _ *session.Session) { m.keyState(keyring.SigningRevoked) },
+		"key revoked": {func(m *mesh, _ *session.Session) { m.setEUKeyState(keyring.SigningRevoked) },
 			session.ErrRevoked},
 		"key is another": {func(m *mesh, _ *session.Session) {
 			m.editKey(m.kid("eu"), func(k *keyring.SigningKey) { k.PublicKey = m.records.Nodes["bill"].PublicKey })
@@ -117,21 +120,22 @@ func TestPermissionIsLookedUpInTheView(t *testing.T) {
 			if _, err := cached.Verify(m.view, m.route("billing"), token); err != nil {
 				t.Fatal(err)
 			}
+
 			tc.change(m, s)
 			for how, v := range map[string]*session.Verifier{"cached": cached, "cold": m.verifier()} {
-				for range 2 { // the second time from the memo of this view
+				for range 2 { // the second result is memoized for this view
 					_, err := v.Verify(m.view, m.route("billing"), token)
 					if !errors.Is(err, tc.want) {
-						t.Errorf("%s: %v, want %v", how, err, tc.want)
+						t.Errorf("Verify (%s): got error %v, want %v", how, err, tc.want)
 					}
 					if tc.want != nil && !fault.Is(err, fault.Unauthenticated) {
-						t.Errorf("%s: kind %v", how, fault.KindOf(err))
+						t.Errorf("Verify (%s): error kind = %v, want Unauthenticated", how, fault.KindOf(err))
 					}
 					if name == "selector narrowed" {
 						continue // the mesh's own pages belong to no route
 					}
 					if _, err := v.Identify(m.view, token); !errors.Is(err, tc.want) {
-						t.Errorf("%s, identify: %v, want %v", how, err, tc.want)
+						t.Errorf("Identify (%s): got error %v, want %v", how, err, tc.want)
 					}
 				}
 			}
@@ -139,58 +143,62 @@ func TestPermissionIsLookedUpInTheView(t *testing.T) {
 	}
 }
 
-func (m *mesh) nodeState(s keyring.NodeState) {
+func (m *mesh) setEUNodeState(s keyring.NodeState) {
 	m.editNode("eu", func(n *keyring.Node) { n.State, n.StateSince = s, m.now })
 }
 
-func (m *mesh) keyState(s keyring.SigningState) {
+func (m *mesh) setEUKeyState(s keyring.SigningState) {
 	m.editKey(m.kid("eu"), func(k *keyring.SigningKey) { k.State = s })
 }
 
-// Revocation goes by revision: what was minted at or after it counts again, unless the user is blocked.
-func TestASignInAfterTheRevocationCounts(t *testing.T) {
+// A revocation applies by revision: a session minted at or after it is valid, unless the user is blocked.
+func TestSignInAfterRevocationIsValidUnlessBlocked(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	old, _ := m.signIn("eu")
 	m.revoke(keyring.RevokeSubject, ana().Subject, false)
 	fresh, s := m.signIn("eu")
+
 	v := m.verifier()
 	if _, err := v.Verify(m.view, m.route("billing"), old); !errors.Is(err, session.ErrRevoked) {
-		t.Errorf("minted before: %v", err)
+		t.Errorf("session minted before the revocation: got error %v, want ErrRevoked", err)
 	}
 	if _, err := v.Verify(m.view, m.route("billing"), fresh); err != nil || s.Minted != m.at {
-		t.Errorf("minted at the revocation: %v", err)
+		t.Errorf("session minted at the revocation's revision: got error %v, want it accepted with that revision", err)
 	}
+
 	m.revoke(keyring.RevokeSubject, ana().Subject, true)
 	if _, err := v.Verify(m.view, m.route("billing"), fresh); !errors.Is(err, session.ErrRevoked) {
-		t.Errorf("blocked: %v", err)
+		t.Errorf("session of a blocked user: got error %v, want ErrRevoked", err)
 	}
 }
 
-func TestANodeSpeaksOnlyForItsRoutes(t *testing.T) {
+func TestSessionIsValidOnlyOnMintingNodesRoutes(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	token, _ := m.signIn("bill")
 	v := m.verifier()
+
 	for range 2 {
 		if _, err := v.Verify(m.view, m.route("billing"), token); err != nil {
-			t.Errorf("its own route: %v", err)
+			t.Errorf("Verify on the minting node's route: got error %v, want none", err)
 		}
 		if _, err := v.Verify(m.view, m.route("payroll"), token); !errors.Is(err, session.ErrInvalid) {
-			t.Errorf("another's route: %v", err)
+			t.Errorf("Verify on another route: got error %v, want ErrInvalid", err)
 		}
 	}
+
 	if _, err := v.Verify(m.view, nil, token); !errors.Is(err, session.ErrInvalid) {
-		t.Errorf("no route: %v", err)
+		t.Errorf("Verify without a route: got error %v, want ErrInvalid", err)
 	}
 	if s, err := v.Identify(m.view, token); err != nil || s.Identity.Subject != ana().Subject {
-		t.Errorf("the mesh's own pages: %v", err)
+		t.Errorf("Identify: got error %v, want ana's session", err)
 	}
 }
 
-// A cached session follows its minting node's lineage, and the old one is left as it was for whoever holds
-// it.
-func TestLineageFollowsTheRecord(t *testing.T) {
+// When the minting node's provisioning key changes, the cache returns a new Session. The old Session is not
+// modified, because callers may still hold it.
+func TestCachedSessionFollowsMintingNodesLineage(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	token, _ := m.signIn("eu")
@@ -199,86 +207,94 @@ func TestLineageFollowsTheRecord(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	m.commit(func(*keyring.Contents) {})
 	if same, _ := v.Verify(m.view, m.route("billing"), token); same != before {
-		t.Error("another Session although nothing has changed")
+		t.Error("Verify returned a new Session although nothing changed, want the cached one")
 	}
+
 	m.editNode("eu", func(n *keyring.Node) { n.ProvisioningKey = "another" })
 	after, err := v.Verify(m.view, m.route("billing"), token)
 	if err != nil || after.MintingKey != "another" || before.MintingKey != "key-of-eu" {
-		t.Errorf("%v: before %q, after %q", err, before.MintingKey, after.MintingKey)
+		t.Errorf("Verify error %v; MintingKey of the old session %q and of the new one %q, want \"key-of-eu\" and \"another\"",
+			err, before.MintingKey, after.MintingKey)
 	}
 }
 
-func TestAKeyNewerThanTheViewIsWaitedFor(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) { // half a second is soon over on a busy machine
+func TestAwaitWaitsForViewWithNewerKey(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) { // a busy machine could exceed Await's real limit of half a second
 		m := newMesh(t)
 		old := m.view
 		m.join("new", "")
 		token, _ := m.signIn("new")
 		v := m.verifier()
+
 		_, err := v.Verify(old, m.route("billing"), token)
 		var unknown *session.UnknownKeyError
 		if !errors.As(err, &unknown) || !unknown.Newer || unknown.KID != m.kid("new") || unknown.Needs != m.at {
-			t.Fatalf("%v: want a newer key at %v", err, m.at)
+			t.Fatalf("Verify with the old view: got error %v, want an UnknownKeyError for a newer key at revision %v",
+				err, m.at)
 		}
 		if !fault.Is(err, fault.Unavailable) || errors.Is(err, session.ErrInvalid) {
-			t.Errorf("kind %v: want unavailable, so that it is never a sign-in", fault.KindOf(err))
+			t.Errorf("error kind = %v, want Unavailable so that the user is not sent to sign in", fault.KindOf(err))
 		}
+
 		source, commit := m.source(old)
 		arrived := make(chan *state.View, 1)
 		go func() {
 			view, err := v.Await(t.Context(), source, err)
 			if err != nil {
-				t.Errorf("await: %v", err)
+				t.Errorf("Await: %v", err)
 			}
 			arrived <- view
 		}()
 		synctest.Wait()
 		if len(arrived) != 0 {
-			t.Error("it is not waited for")
+			t.Error("Await returned before the new view arrived")
 		}
+
 		commit(m.view)
 		view := <-arrived
 		if view == nil {
 			t.FailNow()
 		}
 		if _, err := v.Verify(view, m.route("billing"), token); err != nil {
-			t.Errorf("in the view that was waited for: %v", err)
+			t.Errorf("Verify with the awaited view: got error %v, want none", err)
 		}
 	})
 }
 
-func TestWhatNoViewCanMendIsNotWaitedFor(t *testing.T) {
+func TestAwaitReturnsPermanentErrorsUnchanged(t *testing.T) {
 	t.Parallel()
 	for _, err := range []error{session.ErrExpired, &session.UnknownKeyError{KID: "k"}} {
-		if view, got := session.NewVerifier(session.Config{}).Await(t.Context(), never{}, err); !errors.Is(got,
+		if view, got := session.NewVerifier(session.Config{}).Await(t.Context(), stalledSource{}, err); !errors.Is(got,
 			err) || view != nil {
-			t.Errorf("%v became %v", err, got)
+			t.Errorf("Await with error %v returned error %v, want the same error and no view", err, got)
 		}
 	}
 }
 
-// never is a source whose next view does not come.
-type never struct{}
+// stalledSource is a view source that never reaches the requested revision.
+type stalledSource struct{}
 
-func (never) WaitRevision(ctx context.Context, _ revision.Revision) (*state.View, error) {
+func (stalledSource) WaitRevision(ctx context.Context, _ revision.Revision) (*state.View, error) {
 	<-ctx.Done()
 	return nil, ctx.Err()
 }
 
-// Forged headers cannot pile up requests: beyond a bound nobody waits.
-func TestFewWaitAtATime(t *testing.T) {
+// Forged token headers must not pile up requests, so calls beyond a limit return without waiting.
+func TestAwaitLimitsConcurrentWaiters(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		v := session.NewVerifier(session.Config{})
 		asked := &session.UnknownKeyError{KID: "k", Newer: true, Needs: revision.Revision{Epoch: 9}}
 		began := time.Now()
+
 		var wg sync.WaitGroup
 		var atOnce atomic.Int64
 		for range 300 {
 			wg.Go(func() {
-				if _, err := v.Await(t.Context(), never{}, asked); !errors.Is(err, asked) {
-					t.Errorf("%v", err)
+				if _, err := v.Await(t.Context(), stalledSource{}, asked); !errors.Is(err, asked) {
+					t.Errorf("Await: got error %v, want the original UnknownKeyError", err)
 				}
 				if time.Since(began) == 0 {
 					atOnce.Add(1)
@@ -286,29 +302,31 @@ func TestFewWaitAtATime(t *testing.T) {
 			})
 		}
 		wg.Wait()
+
 		if n := atOnce.Load(); n != 300-256 {
-			t.Errorf("%d did not wait", n)
+			t.Errorf("calls that returned without waiting = %d, want 44 (300 minus the limit of 256)", n)
 		}
 		if took := time.Since(began); took != 500*time.Millisecond {
-			t.Errorf("the others waited %s", took)
+			t.Errorf("the waiting calls took %s, want 500ms", took)
 		}
 	})
 }
 
-func TestAnUnknownKeyOfAnOldRevisionIsASignIn(t *testing.T) {
+func TestUnknownKeyFromOldRevisionIsUnauthenticated(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	token, _ := m.signIn("eu")
 	m.commit(func(c *keyring.Contents) { delete(c.SigningKeys, m.kid("eu")) })
+
 	_, err := m.verifier().Verify(m.view, m.route("billing"), token)
 	var unknown *session.UnknownKeyError
 	if !errors.As(err, &unknown) || unknown.Newer || !fault.Is(err, fault.Unauthenticated) {
-		t.Errorf("%v", err)
+		t.Errorf("Verify: got error %v, want an UnknownKeyError of kind Unauthenticated that is not Newer", err)
 	}
 }
 
-// A full cache forgets, and forgets nothing that matters.
-func TestASmallCacheStillVerifies(t *testing.T) {
+// Evicting entries from a full cache must not change any result.
+func TestVerifyWorksWhenCacheIsFull(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	registry := prometheus.NewPedanticRegistry()
@@ -317,28 +335,30 @@ func TestASmallCacheStillVerifies(t *testing.T) {
 	for i := range tokens {
 		tokens[i], _ = m.signIn("eu")
 	}
+
 	for range 2 {
 		for i, token := range tokens {
 			if _, err := v.Verify(m.view, m.route("billing"), token); err != nil {
-				t.Fatalf("token %d: %v", i, err)
+				t.Fatalf("Verify of token %d: %v", i, err)
 			}
 			m.now = m.now.Add(time.Second)
 		}
 	}
+
 	recent := 0
 	for range v.Recent(time.Hour) {
 		recent++
 	}
 	if recent != 8 {
-		t.Errorf("%d in a cache of 8", recent)
+		t.Errorf("cached sessions = %d, want the cache size of 8", recent)
 	}
 	if n, err := testutil.GatherAndCount(registry, "iapmesh_session_cache_hits_total",
 		"iapmesh_session_cache_misses_total"); n != 2 || err != nil {
-		t.Errorf("%d metrics, %v", n, err)
+		t.Errorf("cache metrics: %d series, error %v; want 2 series", n, err)
 	}
 }
 
-// Views are swapped while tokens are verified: whoever loads a view gets that view's answer.
+// Goroutines alternate between two views, and each call must get the result for the view that it passed.
 func TestVerifyWhileViewsChange(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
@@ -347,6 +367,7 @@ func TestVerifyWhileViewsChange(t *testing.T) {
 	bad := m.revoke(keyring.RevokeSession, s.ID, false)
 	v := m.verifier()
 	route := m.route("billing")
+
 	var wg sync.WaitGroup
 	for worker := range 4 {
 		wg.Go(func() {
@@ -356,7 +377,7 @@ func TestVerifyWhileViewsChange(t *testing.T) {
 					view, want = bad, session.ErrRevoked
 				}
 				if _, err := v.Verify(view, route, token); !errors.Is(err, want) {
-					t.Errorf("%v, want %v", err, want)
+					t.Errorf("Verify: got error %v, want %v", err, want)
 					return
 				}
 			}

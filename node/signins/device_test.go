@@ -34,11 +34,12 @@ func TestRevokedDeviceEndsOnlyItsSignIns(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	c.signIn(ana, false)
 	for _, id := range []string{"C1", "C2"} {
 		who := identity.Identity{Subject: ana, Device: &identity.Device{Authority: "laptops", ID: id,
 			CA: c.view.Config.DeviceCAs[0].Fingerprint, Serial: "1a", Until: time.Now().Add(time.Hour)}}
-		err := c.present().Keep(t.Context(), c.proxy, &iapmeshv1.SignIn{SessionId: id, RenewalKey: rand.Text(),
+		err := c.currentLeader().Keep(t.Context(), c.proxy, &iapmeshv1.SignIn{SessionId: id, RenewalKey: rand.Text(),
 			Identity: signins.IdentityProto(who), Revision: state.RevisionProto(c.view.Revision),
 			SignedInAt: state.Stamp(time.Now()), CheckedAt: state.Stamp(time.Now())})
 		if err != nil {
@@ -54,18 +55,19 @@ func TestRevokedDeviceEndsOnlyItsSignIns(t *testing.T) {
 		Keyring: keyring.NewSnapshot(before.Revision, contents)}
 
 	for view, want := range map[*state.View]int{before: 1, c.view: 0} {
-		users, err := c.present().SignedInOn(t.Context(), view, "laptops/c1")
+		users, err := c.currentLeader().SignedInOn(t.Context(), view, "laptops/c1")
 		if err != nil || len(users) != want {
-			t.Errorf("signed in on the device: %v, %v, want %d", users, err, want)
+			t.Errorf("SignedInOn = %v, error %v; want %d users", users, err, want)
 		}
 	}
-	list, err := c.present().ListSessions(t.Context(), nil)
+
+	list, err := c.currentLeader().ListSessions(t.Context(), nil)
 	if err != nil || list.Total != 2 {
-		t.Errorf("the sessions are %v, %v, want the two others", list, err)
+		t.Errorf("ListSessions = %v, error %v; want the 2 sessions that are not on the revoked device", list, err)
 	}
 	for _, req := range []*iapmeshv1.ListSessionsRequest{{Name: "laptops/C2"}, {Search: "tops/c"}} {
 		if got := c.listSessions(req).Sessions; len(got) != 1 || got[0].SessionId != "C2" {
-			t.Errorf("%v finds %v", req, got)
+			t.Errorf("ListSessions(%v) = %v, want only session C2", req, got)
 		}
 	}
 }

@@ -42,7 +42,7 @@ func (c *cluster) quarantine(id string) {
 	})
 }
 
-// wantEnding checks that every way to list sessions finds the session, as not renewable and ending at a time.
+// wantEnding checks that every kind of query lists the session, as not renewable and ending at end.
 func (c *cluster) wantEnding(id string, end time.Time) {
 	c.t.Helper()
 	for _, req := range []*iapmeshv1.ListSessionsRequest{{}, {Name: id}, {Name: ana}, {Search: id}} {
@@ -56,8 +56,8 @@ func (c *cluster) wantEnding(id string, end time.Time) {
 func TestSessionIsListedUntilItsTokensExpire(t *testing.T) {
 	t.Parallel()
 	refuse := func(c *cluster, id, secret string) {
-		c.failing = fault.New(fault.Unauthenticated, "invalid_grant")
-		if _, err := c.present().Renew(c.t.Context(), id, host, secret); !errors.Is(err, signins.ErrOver) {
+		c.providerError = fault.New(fault.Unauthenticated, "invalid_grant")
+		if _, err := c.currentLeader().Renew(c.t.Context(), id, host, secret); !errors.Is(err, signins.ErrOver) {
 			c.t.Fatalf("renewal = %v, want ErrOver", err)
 		}
 	}
@@ -65,11 +65,12 @@ func TestSessionIsListedUntilItsTokensExpire(t *testing.T) {
 		return func(c *cluster, _, _ string) { c.quarantine(node) }
 	}
 
-	// Renewals stop 40 minutes after the sign-in, and a token lasts until an hour after a check.
+	// Renewals stop 40 minutes after the sign-in, and a token is valid until an hour after the last check with
+	// the provider.
 	for name, tc := range map[string]struct {
 		checkable bool
 		stop      func(c *cluster, id, secret string)
-		endsAfter time.Duration // from the sign-in
+		endsAfter time.Duration // measured from the sign-in
 	}{
 		"another proxy is quarantined": {false, quarantine("proxy-2"), time.Hour},
 		"session.recheck is lowered first": {false, func(c *cluster, _, _ string) {
@@ -90,9 +91,9 @@ func TestSessionIsListedUntilItsTokensExpire(t *testing.T) {
 
 					tc.stop(c, id, secret)
 					c.elect(1)
-					must.Do(t, c.present().Sweep(t.Context()))
+					must.Do(t, c.currentLeader().Sweep(t.Context()))
 					c.wantEnding(id, end)
-					if who := must.Get(c.present().UserOfSession(t.Context(), id)); who.Subject != ana {
+					if who := must.Get(c.currentLeader().UserOfSession(t.Context(), id)); who.Subject != ana {
 						t.Errorf("the session's user = %q, want %q", who.Subject, ana)
 					}
 
@@ -105,7 +106,7 @@ func TestSessionIsListedUntilItsTokensExpire(t *testing.T) {
 						time.Sleep(time.Until(end.Add(keyring.Skew)))
 					}
 					if ids := sessionIDs(c.listSessions(nil)); slices.Contains(ids, id) {
-						t.Errorf("the session is still listed (revoked: %v)", revoked)
+						t.Errorf("the session is still listed after it expired or was revoked (revoked: %v)", revoked)
 					}
 				})
 			})
@@ -122,7 +123,7 @@ func TestSessionIsListedAgainIfSessionMaxIsRaised(t *testing.T) {
 
 		c.setSessionTimes("{max: 5m}")
 		time.Sleep(10 * time.Minute)
-		if _, err := c.present().Renew(t.Context(), id, host, secret); !errors.Is(err, signins.ErrOver) {
+		if _, err := c.currentLeader().Renew(t.Context(), id, host, secret); !errors.Is(err, signins.ErrOver) {
 			t.Fatalf("renewal = %v, want ErrOver", err)
 		}
 		if ids := sessionIDs(c.listSessions(nil)); len(ids) > 0 {

@@ -9,10 +9,11 @@ import (
 	"github.com/iapmesh/iapmesh/node/signins"
 )
 
-func TestAMisspeltGroupIsAWarning(t *testing.T) {
+func TestMisspeltGroupCausesWarning(t *testing.T) {
 	t.Parallel()
-	// The rule names okta/engineers. n is a user with the near group, + one with that of the rule. R corrects
-	// the rule, E elects another leader, S is its sweep, and M lets a month pass.
+	// The rule names okta/engineers. Each character of a scenario is a step: n signs in a user in the similar
+	// group okta/engineering, + signs in a user in the rule's group, R corrects the rule, E elects another
+	// leader, S runs a sweep, and M lets a month pass.
 	for story, warns := range map[string]bool{
 		"S": false, "Sn": true, "Sn+": false, "S+n": false, "SnR": false, "SnES": true, "Sn+ES": false,
 		"S+En": false, "SnMS": false, "S+MSn": true,
@@ -22,6 +23,7 @@ func TestAMisspeltGroupIsAWarning(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				c := newCluster(t)
 				c.applyClaim("groups", "{groups: [okta/engineers]}")
+
 				var said string
 				for _, step := range story {
 					switch step {
@@ -36,18 +38,19 @@ func TestAMisspeltGroupIsAWarning(t *testing.T) {
 					case 'M':
 						time.Sleep(signins.KnownFor + 24*time.Hour)
 					case 'S':
-						if err := c.present().Sweep(t.Context()); err != nil {
+						if err := c.currentLeader().Sweep(t.Context()); err != nil {
 							t.Fatal(err)
 						}
 					}
 					time.Sleep(30 * time.Second)
 					said = ""
-					for _, w := range c.present().Warnings() {
+					for _, w := range c.currentLeader().Warnings() {
 						said += w.Text
 					}
 				}
+
 				if strings.Contains(said, `route billing admits no known user`) != warns {
-					t.Errorf("warnings: %q", said)
+					t.Errorf("warnings = %q, want the warning about route billing: %v", said, warns)
 				}
 			})
 		})

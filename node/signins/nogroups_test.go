@@ -14,7 +14,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// applyClaim puts a provider with this claim for groups in force, and a route with this rule.
+// applyClaim applies a configuration whose provider has the given groups claim, and whose route has the
+// given allow rule.
 func (c *cluster) applyClaim(claim, rule string) {
 	c.t.Helper()
 	docs, err := resource.Parse("mesh.yaml", []byte(`
@@ -42,21 +43,21 @@ func (c *cluster) signInWithGroups(name string, groups ...string) {
 
 func (c *cluster) keepIdentity(who identity.Identity) {
 	c.t.Helper()
-	if err := c.present().Keep(c.t.Context(), c.proxy, &iapmeshv1.SignIn{SessionId: rand.Text(),
+	if err := c.currentLeader().Keep(c.t.Context(), c.proxy, &iapmeshv1.SignIn{SessionId: rand.Text(),
 		RenewalKey: rand.Text(), Identity: signins.IdentityProto(who), Revision: state.RevisionProto(c.view.Revision),
 		SignedInAt: state.Stamp(time.Now()), CheckedAt: state.Stamp(time.Now())}); err != nil {
 		c.t.Fatal(err)
 	}
 }
 
-func TestSignInsWithoutGroupsAreAWarning(t *testing.T) {
+func TestSignInsWithoutGroupsCauseWarning(t *testing.T) {
 	t.Parallel()
 	const finance = "{groups: [okta/finance]}"
 	const warning = `okta had no groups in the claim "teams" (oidc.groups_claim). Either they are in no group, ` +
 		"or the provider does not send groups there. Some providers need groups in oidc.scopes, although they " +
 		"do not advertise that scope. Groups are needed for route billing"
-	// A letter is a user without groups, + one with groups. R repairs the claim, E elects another leader, and
-	// O opens the route to all users.
+	// Each character of a scenario is a step: a lower-case letter signs in a user without groups, + signs in a
+	// user with groups, R corrects the claim, E elects another leader, and O opens the route to all users.
 	for story, warns := range map[string]bool{
 		"aaa": false, "ab": true, "ab+": false, "abR": false, "abRa": false, "abO": false,
 		"abE": true, "ab+E": false, "abRE": false, "+abcd": false, "+abcde": true, "a+bcde": false,
@@ -66,6 +67,7 @@ func TestSignInsWithoutGroupsAreAWarning(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				c := newCluster(t)
 				c.applyClaim("teams", finance)
+
 				for _, step := range story {
 					time.Sleep(time.Second)
 					switch step {
@@ -77,16 +79,17 @@ func TestSignInsWithoutGroupsAreAWarning(t *testing.T) {
 						c.applyClaim("teams", "{authenticated: true}")
 					case 'E':
 						c.elect(1)
-						if err := c.present().Sweep(t.Context()); err != nil {
+						if err := c.currentLeader().Sweep(t.Context()); err != nil {
 							t.Fatal(err)
 						}
 					default:
 						c.signInWithGroups(string(step))
 					}
 				}
-				got := c.present().Warnings()
+
+				got := c.currentLeader().Warnings()
 				if warns != (len(got) == 1) || warns && !strings.Contains(got[0].Text, warning) {
-					t.Errorf("%v", got)
+					t.Errorf("warnings = %v, want the warning about missing groups: %v", got, warns)
 				}
 			})
 		})
@@ -102,18 +105,18 @@ func TestNoGroupsWarningNamesTheCauseAfterAnElection(t *testing.T) {
 			c := newCluster(t)
 			c.applyClaim("groups", "{groups: [okta/finance]}")
 			for _, subject := range []string{"okta/a", "okta/b"} {
-				if got := c.present().Warnings(); len(got) > 0 {
-					t.Errorf("before %s signs in: %v", subject, got)
+				if got := c.currentLeader().Warnings(); len(got) > 0 {
+					t.Errorf("warnings before %s signs in = %v, want none", subject, got)
 				}
 				c.keepIdentity(identity.Identity{Subject: subject, GroupsUnknown: true, GroupsCause: cause})
 			}
 
 			c.elect(1)
-			if err := c.present().Sweep(t.Context()); err != nil {
+			if err := c.currentLeader().Sweep(t.Context()); err != nil {
 				t.Fatal(err)
 			}
-			if got := c.present().Warnings(); len(got) != 1 || !strings.Contains(got[0].Text, want) {
-				t.Errorf("got %v, want %q", got, want)
+			if got := c.currentLeader().Warnings(); len(got) != 1 || !strings.Contains(got[0].Text, want) {
+				t.Errorf("warnings = %v, want one with %q", got, want)
 			}
 		})
 	}

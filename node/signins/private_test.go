@@ -11,7 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/signins"
 )
 
-func TestARevokedPrivateNodeStopsOnlyEarlierSignInsOnItsHosts(t *testing.T) {
+func TestRevokedPrivateProxyEndsOnlyEarlierSignInsOnItsHosts(t *testing.T) {
 	t.Parallel()
 	docs, err := resource.Parse("mesh.yaml", []byte("kind: Settings\nname: mesh\nissuer: https://auth.example.com\n"+
 		"sign_in_host: auth.example.com\n---\nkind: Route\nname: billing\nhosts: ["+host+"]\n"+
@@ -23,28 +23,32 @@ func TestARevokedPrivateNodeStopsOnlyEarlierSignInsOnItsHosts(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)
 		c.view.Config = config
 		renew := func(id, secret string) error {
-			_, err := c.present().Renew(t.Context(), id, host, secret)
+			_, err := c.currentLeader().Renew(t.Context(), id, host, secret)
 			return err
 		}
+
 		id, secret := c.signIn(ana, true)
 		plant := &keyring.Node{ID: "plant", Roles: []keyring.Role{keyring.RoleProxy}, Private: true,
 			RouteSelector: "billing", State: keyring.NodeRevoked, StateSince: time.Now()}
 		c.view.Keyring.Nodes[plant.ID] = plant
 		c.view.Keyring = keyring.NewSnapshot(c.view.Revision, c.view.Keyring.Contents)
 		if err := renew(id, secret); !errors.Is(err, signins.ErrOver) {
-			t.Errorf("on its host: %v", err)
+			t.Errorf("Renew on a host of the revoked proxy: got error %v, want ErrOver", err)
 		}
+
 		time.Sleep(2 * keyring.Skew)
 		if err := renew(c.signIn(ana, true)); err != nil {
-			t.Errorf("a later sign-in: %v", err)
+			t.Errorf("Renew of a sign-in from after the revocation: got error %v, want none", err)
 		}
+
 		plant.RouteSelector = "another"
 		if err := renew(id, secret); err != nil {
-			t.Errorf("on another host: %v", err)
+			t.Errorf("Renew on a host that the revoked proxy did not serve: got error %v, want none", err)
 		}
 	})
 }

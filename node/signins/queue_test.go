@@ -15,7 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/signins"
 )
 
-// rateLimited is a provider's 429 with this Retry-After.
+// rateLimited is a 429 response from a provider. Its value is the Retry-After duration.
 type rateLimited time.Duration
 
 func (rateLimited) Error() string               { return "429" }
@@ -23,7 +23,7 @@ func (r rateLimited) RetryAfter() time.Duration { return time.Duration(r) }
 
 type renewalCookie struct{ id, secret string }
 
-func (c *cluster) signInCrowd(name string, count int) []renewalCookie {
+func (c *cluster) signInUsers(name string, count int) []renewalCookie {
 	users := make([]renewalCookie, count)
 	for i := range users {
 		users[i].id, users[i].secret = c.signIn(fmt.Sprint("okta/", name, i), true)
@@ -31,7 +31,8 @@ func (c *cluster) signInCrowd(name string, count int) []renewalCookie {
 	return users
 }
 
-// renewAtRate renews each session once, with a proxy's deadline. Every renewal must succeed.
+// renewAtRate renews each session once, with the deadline that a proxy uses, and returns how many renewals
+// were unchecked. Every renewal must succeed.
 func (c *cluster) renewAtRate(users []renewalCookie, perSecond int) (unchecked int) {
 	var all sync.WaitGroup
 	var mu sync.Mutex
@@ -41,7 +42,7 @@ func (c *cluster) renewAtRate(users []renewalCookie, perSecond int) (unchecked i
 		all.Go(func() {
 			ctx, cancel := context.WithTimeout(c.t.Context(), 5*time.Second)
 			defer cancel()
-			got, err := c.present().Renew(ctx, u.id, host, u.secret)
+			got, err := c.currentLeader().Renew(ctx, u.id, host, u.secret)
 
 			mu.Lock()
 			defer mu.Unlock()
@@ -62,12 +63,12 @@ func (c *cluster) wantCalls(want int) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.calls != want || c.reused != 0 {
-		c.t.Errorf("%d calls, %d with a used token; want %d and 0", c.calls, c.reused, want)
+		c.t.Errorf("%d calls to the provider, %d with a used refresh token; want %d and 0", c.calls, c.reused, want)
 	}
 }
 
 func (c *cluster) warnsOf(text string) bool {
-	warnings := c.present().Warnings()
+	warnings := c.currentLeader().Warnings()
 	return len(warnings) == 1 && strings.Contains(warnings[0].Text, text)
 }
 
@@ -76,19 +77,20 @@ func TestSlowProviderEndsNoSession(t *testing.T) {
 	for takes, delayed := range map[time.Duration]bool{time.Second: false, 40 * time.Second: true} {
 		synctest.Test(t, func(t *testing.T) {
 			c := newCluster(t)
-			c.takes = takes
-			users := c.signInCrowd("user", 1000)
+			c.providerLatency = takes
+			users := c.signInUsers("user", 1000)
 			time.Sleep(40 * time.Minute)
 
 			for round := range 2 {
 				if n := c.renewAtRate(users, 250); n > 0 != delayed || c.warnsOf("is slow") != delayed {
-					t.Errorf("%v: %d are unchecked, warnings %v", takes, n, c.present().Warnings())
+					t.Errorf("provider latency %v: %d unchecked renewals, warnings %v; want unchecked renewals and an \"is slow\" warning: %v",
+						takes, n, c.currentLeader().Warnings(), delayed)
 				}
 				time.Sleep(40 * time.Minute)
 				c.wantCalls((round + 1) * len(users))
 			}
-			if left := c.present().Warnings(); len(left) > 0 {
-				t.Errorf("warnings remain: %v", left)
+			if left := c.currentLeader().Warnings(); len(left) > 0 {
+				t.Errorf("warnings after all checks finished = %v, want none", left)
 			}
 		})
 	}
@@ -98,16 +100,16 @@ func TestRenewalIsAnsweredBeforeItsDeadline(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)
-		c.takes = 5 * time.Second
+		c.providerLatency = 5 * time.Second
 		id, secret := c.signIn(ana, true)
 		time.Sleep(40 * time.Minute)
 
 		ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
 		defer cancel()
-		if got, err := c.present().Renew(ctx, id, host, secret); !got.GetUnchecked() {
-			t.Errorf("%v, %v", got, err)
+		if got, err := c.currentLeader().Renew(ctx, id, host, secret); !got.GetUnchecked() {
+			t.Errorf("Renew with a slow provider = %v, error %v; want an unchecked renewal", got, err)
 		}
-		time.Sleep(c.takes)
+		time.Sleep(c.providerLatency)
 	})
 }
 
@@ -122,7 +124,7 @@ func TestRenewalsDoNotPileUpAtSaturatedProvider(t *testing.T) {
 			<-workers
 			return nil
 		}
-		users := c.signInCrowd("user", 1500)
+		users := c.signInUsers("user", 1500)
 		time.Sleep(40 * time.Minute)
 		c.renewAtRate(users, 1000)
 
@@ -130,7 +132,7 @@ func TestRenewalsDoNotPileUpAtSaturatedProvider(t *testing.T) {
 			began := time.Now()
 			c.intercept("a sign-in")
 			if took := time.Since(began); took > 6*time.Second {
-				t.Errorf("a sign-in takes %v", took)
+				t.Errorf("a sign-in waited %v for the provider, want at most 6s", took)
 			}
 		}
 		time.Sleep(time.Minute)
@@ -153,22 +155,24 @@ func TestRateLimitPausesChecksAndOldestResumesFirst(t *testing.T) {
 				asked <- subject
 				return nil
 			}
-			oldest := c.signInCrowd("oldest", 1)
+			oldest := c.signInUsers("oldest", 1)
 			time.Sleep(4 * time.Hour)
-			users := slices.Concat(c.signInCrowd("user", 50), oldest)
+			users := slices.Concat(c.signInUsers("user", 50), oldest)
 			time.Sleep(40 * time.Minute)
 
 			resumeAt := time.Now().Add(pause)
 			if n := c.renewAtRate(users, 100); n != len(users) || !c.warnsOf("rate limiting") {
-				t.Errorf("%d are unchecked, warnings %v", n, c.present().Warnings())
+				t.Errorf("%d unchecked renewals, warnings %v; want all %d unchecked and a rate limit warning",
+					n, c.currentLeader().Warnings(), len(users))
 			}
 			if first := <-asked; first != "okta/oldest0" || !time.Now().Equal(resumeAt) {
-				t.Errorf("%s is checked first, %v after the pause", first, time.Since(resumeAt))
+				t.Errorf("the first check was for %s, %v after the pause ended; want okta/oldest0 without delay",
+					first, time.Since(resumeAt))
 			}
 
 			time.Sleep(time.Second)
 			if len(asked) > 3 {
-				t.Errorf("%d more calls in the first second", len(asked))
+				t.Errorf("further calls in the first second after the pause = %d, want at most 3", len(asked))
 			}
 
 			// A limit that applies to one user does not pause the others again.
@@ -179,7 +183,7 @@ func TestRateLimitPausesChecksAndOldestResumesFirst(t *testing.T) {
 	}
 }
 
-func TestRenewalsLeaveRateLimitToSignIns(t *testing.T) {
+func TestRenewalsLeaveProviderQuotaForSignIns(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)
@@ -195,7 +199,7 @@ func TestRenewalsLeaveRateLimitToSignIns(t *testing.T) {
 			}
 			return nil
 		}
-		users := c.signInCrowd("user", 1500)
+		users := c.signInUsers("user", 1500)
 		time.Sleep(40 * time.Minute)
 		c.renewAtRate(users, 25)
 
@@ -207,42 +211,43 @@ func TestRenewalsLeaveRateLimitToSignIns(t *testing.T) {
 			}
 		}
 		if refused > 2 {
-			t.Errorf("%d of 200 sign-ins are refused", refused)
+			t.Errorf("%d of 200 sign-ins were rate limited for more than 10s, want at most 2", refused)
 		}
 
 		time.Sleep(5 * time.Minute)
 		if n := c.renewAtRate(users, 100); n > 10 {
-			t.Errorf("%d sessions are still unchecked", n)
+			t.Errorf("unchecked sessions at the end = %d, want at most 10", n)
 		}
 		time.Sleep(time.Hour)
 	})
 }
 
-// The provider ends the sign-in of everybody whose refresh token comes twice. A leader that is deposed hands over
-// what it learns; one that is killed cannot, so the users of the calls under way sign in again.
-func TestALeaderChangeEndsOnlySignInsThatAreBeingAsked(t *testing.T) {
+// The provider ends a user's sign-in if a refresh token is used twice. A deposed leader hands its new
+// tokens over. A killed leader cannot, so the users whose checks were in flight must sign in again.
+func TestLeaderChangeEndsOnlySignInsWithChecksInFlight(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		killed bool
-		most   int // sign-ins that one change may end
+		most   int // the most sign-ins that one leader change may end
 	}{"deposed": {false, 0}, "killed": {true, 32}} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
 				c := newCluster(t)
-				c.takes = 2 * time.Second
+				c.providerLatency = 2 * time.Second
 				ids, secrets := make([]string, 100), make([]string, 100)
 				signIn := func(i int) { ids[i], secrets[i] = c.signIn(fmt.Sprint("okta/user-", i), true) }
 				for i := range ids {
 					signIn(i)
 				}
+
 				renewAll := func() (over []int) {
 					var all sync.WaitGroup
 					var mu sync.Mutex
 					for i := range ids {
 						all.Go(func() {
-							for { // as a proxy does, at whoever leads
-								_, err := c.present().Renew(t.Context(), ids[i], host, secrets[i])
+							for { // retry at the current leader, as a proxy does
+								_, err := c.currentLeader().Renew(t.Context(), ids[i], host, secrets[i])
 								if err == nil {
 									return
 								}
@@ -259,6 +264,7 @@ func TestALeaderChangeEndsOnlySignInsThatAreBeingAsked(t *testing.T) {
 					all.Wait()
 					return over
 				}
+
 				for round := range 6 {
 					time.Sleep(40 * time.Minute)
 					go func() { // in the middle of the first 32 calls
@@ -269,29 +275,33 @@ func TestALeaderChangeEndsOnlySignInsThatAreBeingAsked(t *testing.T) {
 						c.elect((round + 1) % 3)
 					}()
 					over := renewAll()
+
 					time.Sleep(time.Minute)
 					c.mu.Lock()
-					c.killed = false // it was started again
+					c.killed = false // the killed node has restarted
 					c.mu.Unlock()
 					renewAll()
 					time.Sleep(time.Minute) // the checks outlast the renewals
 					over = append(over, renewAll()...)
+
 					if len(over) > tc.most || tc.killed && len(over) == 0 {
-						t.Errorf("round %d: %d sign-ins are over, want %d at most", round, len(over), tc.most)
+						t.Errorf("round %d: %d sign-ins ended, want at most %d, and at least 1 if the leader was killed",
+							round, len(over), tc.most)
 					}
 					for _, i := range over {
 						signIn(i)
 					}
 				}
+
 				if c.reused > 6*tc.most {
-					t.Errorf("%d refresh tokens were used twice", c.reused)
+					t.Errorf("refresh tokens used twice = %d, want at most %d per round", c.reused, tc.most)
 				}
 			})
 		})
 	}
 }
 
-func TestRotatedTokenSurvivesTroubleAtLeader(t *testing.T) {
+func TestRotatedRefreshTokenSurvivesLeaderFailures(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		readOnly             time.Duration
@@ -305,9 +315,9 @@ func TestRotatedTokenSurvivesTroubleAtLeader(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
 				c := newCluster(t)
-				users := c.signInCrowd("user", 1)
+				users := c.signInUsers("user", 1)
 				time.Sleep(40 * time.Minute)
-				c.takes, c.unreadable, c.readOnlyUntil = 40*time.Second, tc.unreadable, time.Now().Add(tc.readOnly)
+				c.providerLatency, c.unreadable, c.readOnlyUntil = 40*time.Second, tc.unreadable, time.Now().Add(tc.readOnly)
 
 				c.renewAtRate(users, 1)
 				if tc.stepDown {
@@ -331,8 +341,8 @@ func TestLateAnswerDoesNotRestoreEndedSignIn(t *testing.T) {
 	for _, stepDown := range []bool{false, true} {
 		synctest.Test(t, func(t *testing.T) {
 			c := newCluster(t)
-			c.takes = 40 * time.Second
-			users := c.signInCrowd("user", 1)
+			c.providerLatency = 40 * time.Second
+			users := c.signInUsers("user", 1)
 			time.Sleep(40 * time.Minute)
 			c.renewAtRate(users, 1)
 
@@ -344,8 +354,8 @@ func TestLateAnswerDoesNotRestoreEndedSignIn(t *testing.T) {
 			}
 			time.Sleep(time.Minute)
 
-			if _, err := c.present().Renew(t.Context(), users[0].id, host, users[0].secret); !errors.Is(err, signins.ErrOver) {
-				t.Errorf("step down %v: %v", stepDown, err)
+			if _, err := c.currentLeader().Renew(t.Context(), users[0].id, host, users[0].secret); !errors.Is(err, signins.ErrOver) {
+				t.Errorf("Renew of the deleted sign-in (leader stepped down: %v): got error %v, want ErrOver", stepDown, err)
 			}
 		})
 	}
@@ -355,22 +365,22 @@ func TestLostAnswerIsNotBlamedOnAccount(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)
-		c.takes = time.Hour
-		users := c.signInCrowd("user", 1)
+		c.providerLatency = time.Hour
+		users := c.signInUsers("user", 1)
 		time.Sleep(40 * time.Minute)
 		for range 2 {
 			c.renewAtRate(users, 1)
 			time.Sleep(5 * time.Minute)
 		}
 
-		if _, err := c.present().Renew(t.Context(), users[0].id, host, users[0].secret); !errors.Is(err, signins.ErrOver) {
-			t.Errorf("after the provider has refused the used token: %v", err)
+		if _, err := c.currentLeader().Renew(t.Context(), users[0].id, host, users[0].secret); !errors.Is(err, signins.ErrOver) {
+			t.Errorf("Renew after the provider refused the used token: got error %v, want ErrOver", err)
 		}
-		if all, err := c.present().LastSignIns(t.Context()); err != nil || len(all) != 1 || all[0].ProviderEndedAt != nil {
-			t.Errorf("%v, %v", all, err)
+		if all, err := c.currentLeader().LastSignIns(t.Context()); err != nil || len(all) != 1 || all[0].ProviderEndedAt != nil {
+			t.Errorf("LastSignIns = %v, error %v; want one sign-in without ProviderEndedAt", all, err)
 		}
 		if c.asksToReauthenticate(users[0].id) {
-			t.Error("the browser is asked to reauthenticate")
+			t.Error("a cutoff asks the browser to reauthenticate, want none after a lost response")
 		}
 	})
 }
@@ -380,16 +390,16 @@ func TestShutdownFinishesRunningChecksAndDropsQueuedChecks(t *testing.T) {
 	for takes, want := range map[time.Duration]time.Duration{8 * time.Second: 5 * time.Second, time.Hour: 10 * time.Second} {
 		synctest.Test(t, func(t *testing.T) {
 			c := newCluster(t)
-			c.takes = takes
-			users := c.signInCrowd("user", 100)
+			c.providerLatency = takes
+			users := c.signInUsers("user", 100)
 			time.Sleep(40 * time.Minute)
 			c.renewAtRate(users, 1000)
 
 			ctx, stop := context.WithCancel(t.Context())
 			stop()
 			began := time.Now()
-			if err := c.present().Run(ctx); err != nil || time.Since(began).Round(time.Second) != want {
-				t.Errorf("stopped after %v, want %v: %v", time.Since(began), want, err)
+			if err := c.currentLeader().Run(ctx); err != nil || time.Since(began).Round(time.Second) != want {
+				t.Errorf("Run stopped after %v, want %v and no error; got error %v", time.Since(began), want, err)
 			}
 			c.wantCalls(32)
 		})
@@ -401,8 +411,8 @@ func TestShutdownFinishesRunningChecksAndDropsQueuedChecks(t *testing.T) {
 // Budget: 250 renewals a second, and none lost.
 func BenchmarkRenewals(b *testing.B) {
 	c := newCluster(b)
-	c.takes = time.Second
-	due := c.signInCrowd("user", 200_000)[:3000]
+	c.providerLatency = time.Second
+	due := c.signInUsers("user", 200_000)[:3000]
 	settings := *c.view.Config.Settings
 	settings.Session.Recheck = 0
 	c.view.Config.Settings = &settings

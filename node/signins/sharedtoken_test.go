@@ -30,7 +30,8 @@ func (c dexCluster) setPreset(preset string) {
 	c.view.Config.Providers = map[string]*resource.IdentityProvider{"okta": {Preset: preset}}
 }
 
-// exchange replaces a user's token, and returns a sign-in that the leader does not know yet.
+// exchange simulates a code exchange, which replaces the user's refresh token at the provider. It returns a
+// sign-in that the leader does not have yet.
 func (c dexCluster) exchange(subject string) *iapmeshv1.SignIn {
 	in := &iapmeshv1.SignIn{SessionId: rand.Text(), RenewalKey: rand.Text(), RefreshToken: rand.Text(),
 		Identity: &iapmeshv1.UserIdentity{Subject: subject}, Revision: state.RevisionProto(c.view.Revision),
@@ -45,27 +46,28 @@ func (c dexCluster) exchange(subject string) *iapmeshv1.SignIn {
 
 func (c dexCluster) deliver(in *iapmeshv1.SignIn) *iapmeshv1.SignIn {
 	c.t.Helper()
-	if err := c.present().Keep(c.t.Context(), c.proxy, in); err != nil {
+	if err := c.currentLeader().Keep(c.t.Context(), c.proxy, in); err != nil {
 		c.t.Error(err)
 	}
 	return in
 }
 
 func (c dexCluster) renew(in *iapmeshv1.SignIn) (*iapmeshv1.RenewSessionResponse, error) {
-	return c.present().Renew(c.t.Context(), in.SessionId, host, signins.RenewalSecret(in.RenewalKey, host))
+	return c.currentLeader().Renew(c.t.Context(), in.SessionId, host, signins.RenewalSecret(in.RenewalKey, host))
 }
 
-// wantConfirmed renews the sign-ins concurrently, at their next recheck.
+// wantConfirmed waits until the next recheck is due, renews the sign-ins concurrently, and checks that the
+// provider confirmed each one.
 func (c dexCluster) wantConfirmed(signIns ...*iapmeshv1.SignIn) {
 	time.Sleep(untilRecheck)
-	synctest.Wait() // for earlier checks
+	synctest.Wait() // let earlier checks finish
 	due := time.Now()
 
 	var renewals sync.WaitGroup
 	for i, in := range signIns {
 		renewals.Go(func() {
 			if got, err := c.renew(in); err != nil || got.CheckedAt.AsTime().Before(due) {
-				c.t.Errorf("sign-in %d was not confirmed: %v, %v", i, got, err)
+				c.t.Errorf("Renew of sign-in %d = %v, error %v; want a new check with the provider", i, got, err)
 			}
 		})
 	}
@@ -76,7 +78,7 @@ func (c dexCluster) wantEnded(signIns ...*iapmeshv1.SignIn) {
 	c.t.Helper()
 	for i, in := range signIns {
 		if got, err := c.renew(in); !errors.Is(err, signins.ErrOver) {
-			c.t.Errorf("sign-in %d has not ended: %v, %v", i, got, err)
+			c.t.Errorf("Renew of sign-in %d = %v, error %v; want ErrOver", i, got, err)
 		}
 	}
 }
@@ -90,7 +92,7 @@ func (scenarios dexScenarios) run(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
 				c := dexCluster{newCluster(t)}
-				c.neverRevokes, c.takes = true, 100*time.Millisecond
+				c.neverRevokes, c.providerLatency = true, 100*time.Millisecond
 				c.setPreset(resource.Dex)
 				laptop := c.deliver(c.exchange(ana))
 				time.Sleep(untilRecheck)
@@ -113,7 +115,7 @@ func TestSharedTokenKeepsOtherSignInsAlive(t *testing.T) {
 				c.wantConfirmed(all...)
 			}
 			if c.calls != 3*len(all) {
-				c.t.Errorf("%d calls for %d checks", c.calls, 3*len(all))
+				c.t.Errorf("calls to the provider = %d, want %d, one for each check", c.calls, 3*len(all))
 			}
 		},
 		"failed sign-in": func(c dexCluster, laptop *iapmeshv1.SignIn) {
@@ -124,14 +126,14 @@ func TestSharedTokenKeepsOtherSignInsAlive(t *testing.T) {
 		},
 		"sign-out of the newest browser": func(c dexCluster, laptop *iapmeshv1.SignIn) {
 			phone := c.deliver(c.exchange(ana))
-			c.present().End(c.t.Context(), phone.SessionId)
+			c.currentLeader().End(c.t.Context(), phone.SessionId)
 			c.wantConfirmed(laptop)
 			c.wantEnded(phone)
 		},
 		"sign-out and failing commits during a check": func(c dexCluster, laptop *iapmeshv1.SignIn) {
 			phone := c.deliver(c.exchange(ana))
 			c.intercept = func(string) error {
-				err := c.present().End(c.t.Context(), laptop.SessionId)
+				err := c.currentLeader().End(c.t.Context(), laptop.SessionId)
 				c.intercept, c.readOnlyUntil = nil, time.Now().Add(time.Second)
 				return err
 			}
@@ -154,15 +156,16 @@ func TestSharedTokenKeepsOtherSignInsAlive(t *testing.T) {
 			phone := c.exchange(ana)
 			time.Sleep(time.Hour)
 			c.elect(1)
-			if got, err := c.renew(laptop); !fault.Is(err, fault.Unavailable) || len(c.present().Warnings()) > 0 {
-				c.t.Errorf("before the delivery: %v, %v, warnings %v", got, err, c.present().Warnings())
+			if got, err := c.renew(laptop); !fault.Is(err, fault.Unavailable) || len(c.currentLeader().Warnings()) > 0 {
+				c.t.Errorf("Renew before the new sign-in is delivered = %v, error %v, warnings %v; want Unavailable and no warning",
+					got, err, c.currentLeader().Warnings())
 			}
 			c.wantConfirmed(laptop, c.deliver(phone))
 		},
 		"leader change during a slow check": func(c dexCluster, laptop *iapmeshv1.SignIn) {
 			phone := c.deliver(c.exchange(ana))
 			time.Sleep(untilRecheck)
-			c.takes = 50 * time.Second
+			c.providerLatency = 50 * time.Second
 			c.renew(laptop)
 			c.elect(1)
 			time.Sleep(30 * time.Second)
@@ -170,10 +173,10 @@ func TestSharedTokenKeepsOtherSignInsAlive(t *testing.T) {
 
 			time.Sleep(5 * time.Minute)
 			synctest.Wait()
-			c.takes = 0
+			c.providerLatency = 0
 			c.wantConfirmed(phone, laptop)
 			if c.reused > 0 {
-				c.t.Error("both leaders used the same token")
+				c.t.Error("both leaders used the same refresh token, want each token used once")
 			}
 		},
 		"the proxy has left": func(c dexCluster, laptop *iapmeshv1.SignIn) {
@@ -191,7 +194,7 @@ func TestSharedTokenKeepsOtherSignInsAlive(t *testing.T) {
 	}.run(t)
 }
 
-func TestSharedTokenGrantsNothingElse(t *testing.T) {
+func TestSharedTokenDoesNotExtendOtherSignIns(t *testing.T) {
 	t.Parallel()
 	dexScenarios{
 		"a refusal ends all sign-ins for good": func(c dexCluster, laptop *iapmeshv1.SignIn) {
@@ -205,7 +208,8 @@ func TestSharedTokenGrantsNothingElse(t *testing.T) {
 				ends := func(cutoff offline.Cutoff) bool { return cutoff.Ended && cutoff.Name == in.SessionId }
 				refusal := offline.Refusal("okta", in.SessionId, in.SignedInAt.AsTime())
 				if !slices.ContainsFunc(c.cutoffs, ends) || !slices.Contains(c.cutoffs, refusal) {
-					c.t.Errorf("proxies do not learn that %s was refused and has ended: %v", in.SessionId, c.cutoffs)
+					c.t.Errorf("sign-in %s: cutoffs = %v, want both a refusal and an ending so that proxies learn of them",
+						in.SessionId, c.cutoffs)
 				}
 			}
 		},
@@ -232,7 +236,8 @@ func TestSharedTokenGrantsNothingElse(t *testing.T) {
 			got, err := c.renew(laptop)
 			if who := got.GetIdentity(); err != nil || len(slices.Concat(who.Amr, who.Acr)) > 0 ||
 				who.Device != nil || who.AuthTime != nil || !got.SignedInAt.AsTime().Equal(laptop.SignedInAt.AsTime()) {
-				c.t.Errorf("the laptop has %v, %v", got, err)
+				c.t.Errorf("Renew of the laptop = %v, error %v; want its own sign-in time, without the phone's MFA or device",
+					got, err)
 			}
 			time.Sleep(resource.MaxSession - untilRecheck)
 			c.wantEnded(laptop)
@@ -249,7 +254,7 @@ func TestSharedTokenGrantsNothingElse(t *testing.T) {
 			c.view.Keyring.Nodes[private.ID] = private
 			forged := c.exchange("okta/bob")
 			forged.Identity.Subject = ana
-			if err := c.present().Keep(c.t.Context(), private, forged); err != nil {
+			if err := c.currentLeader().Keep(c.t.Context(), private, forged); err != nil {
 				c.t.Fatal(err)
 			}
 			time.Sleep(untilRecheck)
@@ -263,14 +268,14 @@ func TestSharedTokenGrantsNothingElse(t *testing.T) {
 			c.wantConfirmed(phone)
 
 			phone.RenewalKey = ""
-			if err := c.present().Keep(c.t.Context(), c.proxy, phone); !fault.Is(err, fault.Invalid) {
-				c.t.Errorf("a token without a sign-in: %v", err)
+			if err := c.currentLeader().Keep(c.t.Context(), c.proxy, phone); !fault.Is(err, fault.Invalid) {
+				c.t.Errorf("Keep of a refresh token without a renewal key: got error %v, want Invalid", err)
 			}
 		},
 		"the token expires": func(c dexCluster, _ *iapmeshv1.SignIn) {
 			time.Sleep(resource.MaxSession)
-			if err := c.present().Sweep(c.t.Context()); err != nil || c.sessions() > 0 {
-				c.t.Errorf("%d records are left: %v", c.sessions(), err)
+			if err := c.currentLeader().Sweep(c.t.Context()); err != nil || c.sessions() > 0 {
+				c.t.Errorf("after Sweep: %d records left, error %v; want no records and no error", c.sessions(), err)
 			}
 		},
 	}.run(t)

@@ -33,45 +33,46 @@ const (
 	host = "billing.example.com"
 )
 
-// cluster is control nodes that share records, of which one leads, and an identity provider that gives a new
-// refresh token at each use and ends the sign-in if an old one comes again.
+// cluster simulates three control nodes that share their records, one of which is the leader. It is also a
+// fake identity provider that rotates the refresh token on each use, and ends the sign-in if a token is
+// reused.
 type cluster struct {
-	t       testing.TB
-	nodes   []*signins.SignIns
-	view    *state.View
-	viewMu  sync.RWMutex
-	secret  []byte
-	proxy   *keyring.Node
-	groups  []string      // of everybody
-	takes   time.Duration // a call of the provider
-	failing error         // what the provider answers instead
+	t               testing.TB
+	nodes           []*signins.SignIns
+	view            *state.View
+	viewMu          sync.RWMutex
+	secret          []byte
+	proxy           *keyring.Node
+	groups          []string // the groups that the provider returns for every user
+	providerLatency time.Duration
+	providerError   error // if set, every call to the provider fails with this error
 
 	// intercept runs before each call of the provider, and can fail it. It may be nil.
 	intercept     func(subject string) error
 	readOnlyUntil time.Time // commits fail until then
 
-	reading time.Duration // of all records
-	reads   int           // of all records; guarded by mu
+	scanLatency time.Duration // how long a scan of all records takes
+	scanCount   int           // the number of scans of all records; guarded by mu
 
-	unreadable  bool // what it answers
-	interrupted bool // it cannot fetch the groups
-	tokenSize   int  // of its refresh tokens; 0: as it comes
+	unreadable  bool // the provider's response cannot be parsed
+	interrupted bool // the provider's groups cannot be fetched
+	tokenSize   int  // the length to which refresh tokens are padded; 0 means no padding
 
 	log lockedBuffer // the warnings of all nodes
 
-	neverRevokes bool // it has no revocation endpoint, and only refuses a used token
+	neverRevokes bool // the provider has no revocation endpoint, and a reused token is merely refused
 
 	mu       sync.Mutex
 	records  map[string][]byte
 	term     store.Term
 	leader   int
 	since    time.Time
-	killed   bool              // former leaders tell nobody what they learn
+	killed   bool              // former leaders do not hand over new refresh tokens
 	valid    map[string]string // refresh token → subject
 	used     map[string]bool
 	calls    int
 	reused   int
-	revoked  []string // sessions and users
+	revoked  []string // the revoked session IDs and subjects
 	recorded []*audit.Record
 	cutoffs  []offline.Cutoff
 }
@@ -86,6 +87,7 @@ func newCluster(t testing.TB) *cluster {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	c := &cluster{t: t, secret: make([]byte, 32), records: map[string][]byte{}, valid: map[string]string{},
 		used: map[string]bool{}, proxy: &keyring.Node{ID: "proxy-1", Roles: []keyring.Role{keyring.RoleProxy},
 			State: keyring.NodeActive}}
@@ -93,6 +95,7 @@ func newCluster(t testing.TB) *cluster {
 	at := revision.Revision{Epoch: 1, Index: 5}
 	c.view = &state.View{Revision: at, Config: config, Keyring: keyring.NewSnapshot(at, keyring.Contents{
 		Nodes: map[string]*keyring.Node{c.proxy.ID: c.proxy}})}
+
 	for i := range 3 {
 		c.nodes = append(c.nodes, signins.New(signins.Config{
 			Records: c, Views: c, Secrets: c, Provider: c, Now: time.Now,
@@ -122,13 +125,14 @@ func newCluster(t testing.TB) *cluster {
 				killed := c.killed
 				c.mu.Unlock()
 				if killed {
-					return nil // the answer dies with the process
+					return nil // the provider's response is lost with the process
 				}
 				control := &keyring.Node{ID: fmt.Sprint("ctl-", i), Roles: []keyring.Role{keyring.RoleControl}}
-				return c.present().Keep(ctx, control, in)
+				return c.currentLeader().Keep(ctx, control, in)
 			},
 		}))
 	}
+
 	c.elect(0)
 	c.since = c.since.Add(-time.Minute)
 	return c
@@ -149,7 +153,7 @@ func (c *cluster) elect(node int) {
 	c.term, c.leader, c.since = c.term+1, node, time.Now()
 }
 
-func (c *cluster) present() *signins.SignIns {
+func (c *cluster) currentLeader() *signins.SignIns {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.nodes[c.leader]
@@ -187,9 +191,10 @@ func (c *cluster) Record(_ context.Context, key string) ([]byte, error) {
 func (c *cluster) Records(context.Context) iter.Seq2[store.Entry, error] {
 	c.mu.Lock()
 	records := maps.Clone(c.records)
-	c.reads++
+	c.scanCount++
 	c.mu.Unlock()
-	<-time.After(c.reading)
+	<-time.After(c.scanLatency)
+
 	return func(yield func(store.Entry, error) bool) {
 		for _, key := range slices.Sorted(maps.Keys(records)) {
 			if !yield(store.Entry{Key: key, Value: records[key]}, nil) {
@@ -203,6 +208,7 @@ func (c *cluster) WriteRecords(_ context.Context, t store.Txn) error {
 	if err := t.ValidateRecords(); err != nil {
 		return err
 	}
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if time.Now().Before(c.readOnlyUntil) {
@@ -211,6 +217,7 @@ func (c *cluster) WriteRecords(_ context.Context, t store.Txn) error {
 	if t.Term != c.term {
 		return fault.New(fault.Conflict, "another term")
 	}
+
 	for _, e := range t.Puts {
 		c.records[e.Key] = e.Value
 	}
@@ -229,15 +236,17 @@ func (c *cluster) Refresh(ctx context.Context, _ *state.View, subject, token str
 
 	c.mu.Lock()
 	c.calls++
-	failing := c.failing
+	failing := c.providerError
 	c.mu.Unlock()
+
 	select {
-	case <-time.After(c.takes):
+	case <-time.After(c.providerLatency):
 	case <-ctx.Done():
 	}
 	if failing != nil {
 		return signins.Answer{}, failing
 	}
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.used[token] {
@@ -247,12 +256,14 @@ func (c *cluster) Refresh(ctx context.Context, _ *state.View, subject, token str
 	if c.valid[token] != subject {
 		return signins.Answer{}, fault.New(fault.Unauthenticated, "invalid_grant")
 	}
+
 	delete(c.valid, token)
 	c.used[token] = true
 	next := rand.Text()
 	next += strings.Repeat("x", max(0, c.tokenSize-len(next)))
 	c.valid[next] = subject
-	if ctx.Err() != nil { // the token is rotated, but the caller has hung up
+
+	if ctx.Err() != nil { // the token has been rotated, but the caller has already given up
 		return signins.Answer{}, signins.ErrNoAnswer
 	}
 	if c.interrupted {
@@ -274,19 +285,19 @@ func (c *cluster) Revoke(_ context.Context, _ *state.View, subject, token string
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.valid[token] != subject {
-		c.t.Errorf("revoked a token that %s does not have", subject)
+		c.t.Errorf("the leader revoked a refresh token that does not belong to %s", subject)
 	}
 	delete(c.valid, token)
 	return nil
 }
 
-// signIn keeps a sign-in, and returns its id and the browser's secret.
+// signIn stores a sign-in on the leader, and returns its ID and the browser's renewal secret.
 func (c *cluster) signIn(subject string, refreshToken bool) (id, secret string) {
 	c.t.Helper()
 	return c.signInAt(subject, refreshToken, "")
 }
 
-// signInAt is signIn with the provider's own id of its session.
+// signInAt is like signIn, but also sets the provider's session ID.
 func (c *cluster) signInAt(subject string, refreshToken bool, session string) (id, secret string) {
 	c.t.Helper()
 	id, key := rand.Text(), rand.Text()
@@ -300,13 +311,14 @@ func (c *cluster) signInAt(subject string, refreshToken bool, session string) (i
 		c.valid[in.RefreshToken] = subject
 		c.mu.Unlock()
 	}
-	if err := c.present().Keep(c.t.Context(), c.proxy, in); err != nil {
+
+	if err := c.currentLeader().Keep(c.t.Context(), c.proxy, in); err != nil {
 		c.t.Fatal(err)
 	}
 	return id, signins.RenewalSecret(key, host)
 }
 
-// sessions counts the records of sign-ins, without those of who the users are.
+// sessions counts the sign-in records, excluding the per-user records.
 func (c *cluster) sessions() (n int) {
 	for key := range c.records {
 		if !strings.HasPrefix(key, "sign-in/user/") {
@@ -316,32 +328,34 @@ func (c *cluster) sessions() (n int) {
 	return n
 }
 
-func TestManyHostsAskTheProviderOnce(t *testing.T) {
+func TestConcurrentRenewalsCallProviderOnce(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)
-		c.takes, c.groups = time.Second, []string{"okta/finance"}
+		c.providerLatency, c.groups = time.Second, []string{"okta/finance"}
 		id, secret := c.signIn(ana, true)
+
 		for round := range 10 {
 			time.Sleep(40 * time.Minute)
 			var all sync.WaitGroup
 			for range 20 {
 				all.Go(func() {
-					got, err := c.present().Renew(t.Context(), id, host, secret)
+					got, err := c.currentLeader().Renew(t.Context(), id, host, secret)
 					if err != nil || got.Unchecked || !slices.Equal(got.Identity.Groups, c.groups) {
-						t.Errorf("round %d: %v, %v", round, got, err)
+						t.Errorf("round %d: Renew = %v, error %v; want a checked renewal with the current groups", round, got, err)
 					}
 				})
 			}
 			all.Wait()
 		}
+
 		if c.calls != 10 || c.reused != 0 {
-			t.Errorf("%d calls in 10 rounds, %d with a used token", c.calls, c.reused)
+			t.Errorf("%d calls to the provider in 10 rounds, %d with a used refresh token; want 10 and 0", c.calls, c.reused)
 		}
 	})
 }
 
-func TestOnlyTheProvidersNoEndsASignIn(t *testing.T) {
+func TestOnlyProviderRefusalEndsSignInPermanently(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		answer error
@@ -361,49 +375,56 @@ func TestOnlyTheProvidersNoEndsASignIn(t *testing.T) {
 				c := newCluster(t)
 				id, secret := c.signIn(ana, true)
 				time.Sleep(tc.after)
-				c.failing = tc.answer
-				got, err := c.present().Renew(t.Context(), id, host, secret)
+
+				c.providerError = tc.answer
+				got, err := c.currentLeader().Renew(t.Context(), id, host, secret)
 				if over := fault.Is(err, fault.Unauthenticated); over != tc.over || !over && (err != nil || !got.Unchecked) {
-					t.Fatalf("%v, %v", got, err)
+					t.Fatalf("Renew = %v, error %v; want Unauthenticated: %v, and an unchecked renewal otherwise", got, err, tc.over)
 				}
-				c.failing = nil
+
+				c.providerError = nil
 				time.Sleep(time.Minute)
-				_, err = c.present().Renew(t.Context(), id, host, secret)
+				_, err = c.currentLeader().Renew(t.Context(), id, host, secret)
 				if gone := errors.Is(err, signins.ErrOver); gone != fault.Is(tc.answer, fault.Unauthenticated) {
-					t.Errorf("when the provider answers again: %v", err)
+					t.Errorf("Renew after the provider recovered: got error %v, want ErrOver only if the provider had refused the token",
+						err)
 				}
 			})
 		})
 	}
 }
 
-// A provider has given the next refresh token, whatever else it answers: to use the old one would end the
-// sign-in.
-func TestAnAnswerThatCannotBeReadCostsNoSignIn(t *testing.T) {
+// The provider has rotated the refresh token even if the rest of its response cannot be read. Using the old
+// token again would end the sign-in.
+func TestUnreadableProviderResponseKeepsNewRefreshToken(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)
 		id, secret := c.signIn(ana, true)
 		time.Sleep(40 * time.Minute)
+
 		for _, c.unreadable = range []bool{true, true, false} {
-			got, err := c.present().Renew(t.Context(), id, host, secret)
+			got, err := c.currentLeader().Renew(t.Context(), id, host, secret)
 			if err != nil || got.Unchecked != c.unreadable {
-				t.Errorf("unreadable %v: %v, %v", c.unreadable, got, err)
+				t.Errorf("unreadable response %v: Renew = %v, error %v; want it unchecked only if unreadable",
+					c.unreadable, got, err)
 			}
 			time.Sleep(time.Minute)
 		}
+
 		if c.calls != 3 || c.reused != 0 {
-			t.Errorf("%d calls, %d with a used token", c.calls, c.reused)
+			t.Errorf("%d calls to the provider, %d with a used refresh token; want 3 and 0", c.calls, c.reused)
 		}
 	})
 }
 
-func TestWhatDoesNotProveASignInRenewsNothing(t *testing.T) {
+func TestRenewRejectsWrongSecretSessionOrHost(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)
 		id, secret := c.signIn(ana, true)
 		other, _ := c.signIn("okta/bob", true)
+
 		for name, tc := range map[string][2]string{
 			"another secret":          {id, rand.Text()},
 			"no secret":               {id, ""},
@@ -412,29 +433,31 @@ func TestWhatDoesNotProveASignInRenewsNothing(t *testing.T) {
 			"no session's id":         {"../" + id, secret},
 			"a session's id too long": {strings.Repeat("x", 1000), secret},
 		} {
-			if _, err := c.present().Renew(t.Context(), tc[0], host, tc[1]); !errors.Is(err, signins.ErrOver) {
-				t.Errorf("%s: %v", name, err)
+			if _, err := c.currentLeader().Renew(t.Context(), tc[0], host, tc[1]); !errors.Is(err, signins.ErrOver) {
+				t.Errorf("%s: Renew: got error %v, want ErrOver", name, err)
 			}
 		}
-		if _, err := c.present().Renew(t.Context(), id, "payroll.example.com", secret); !errors.Is(err, signins.ErrOver) {
-			t.Errorf("the cookie of another host: %v", err)
+		if _, err := c.currentLeader().Renew(t.Context(), id, "payroll.example.com", secret); !errors.Is(err, signins.ErrOver) {
+			t.Errorf("Renew with the cookie of another host: got error %v, want ErrOver", err)
 		}
-		if err := c.present().End(t.Context(), id); err != nil {
+
+		if err := c.currentLeader().End(t.Context(), id); err != nil {
 			t.Fatal(err)
 		}
-		if _, err := c.present().Renew(t.Context(), id, host, secret); !errors.Is(err, signins.ErrOver) {
-			t.Errorf("after the sign-out: %v", err)
+		if _, err := c.currentLeader().Renew(t.Context(), id, host, secret); !errors.Is(err, signins.ErrOver) {
+			t.Errorf("Renew after the sign-out: got error %v, want ErrOver", err)
 		}
+
 		for key, value := range c.records {
 			if strings.Contains(string(value), "okta/bob") {
-				t.Errorf("record %s names its user in the clear", key)
+				t.Errorf("record %s contains its user's subject in plaintext", key)
 			}
 		}
 	})
 }
 
-// Nobody else has the refresh token, so nobody else can have the provider forget it.
-func TestWhoeverEndsASessionEndsItsRefreshToken(t *testing.T) {
+// Only the mesh has the refresh token, so only the mesh can revoke it at the provider.
+func TestEndingSessionRevokesRefreshTokenAtProvider(t *testing.T) {
 	t.Parallel()
 	revoke := func(c *cluster, kind keyring.RevocationKind, value string) {
 		at := revision.Revision{Epoch: 1, Index: 9}
@@ -442,19 +465,20 @@ func TestWhoeverEndsASessionEndsItsRefreshToken(t *testing.T) {
 			Nodes: c.view.Keyring.Nodes, Revocations: map[keyring.RevocationKind]map[string]*keyring.Revocation{
 				kind: {value: {Kind: kind, Value: value, Revision: at}}}})}
 	}
+
 	for name, end := range map[string]func(c *cluster, id, secret string) error{
-		"the user signs out": func(c *cluster, id, _ string) error { return c.present().End(c.t.Context(), id) },
+		"the user signs out": func(c *cluster, id, _ string) error { return c.currentLeader().End(c.t.Context(), id) },
 		"an administrator ends the session": func(c *cluster, id, _ string) error {
 			revoke(c, keyring.RevokeSession, id)
-			return c.present().Sweep(c.t.Context())
+			return c.currentLeader().Sweep(c.t.Context())
 		},
 		"an administrator ends all sessions of the user": func(c *cluster, _, _ string) error {
 			revoke(c, keyring.RevokeSubject, ana)
-			return c.present().Sweep(c.t.Context())
+			return c.currentLeader().Sweep(c.t.Context())
 		},
 		"the browser of a revoked user comes first": func(c *cluster, id, secret string) error {
 			revoke(c, keyring.RevokeSubject, ana)
-			if _, err := c.present().Renew(c.t.Context(), id, host, secret); !errors.Is(err, signins.ErrOver) {
+			if _, err := c.currentLeader().Renew(c.t.Context(), id, host, secret); !errors.Is(err, signins.ErrOver) {
 				return err
 			}
 			return nil
@@ -466,12 +490,13 @@ func TestWhoeverEndsASessionEndsItsRefreshToken(t *testing.T) {
 				c := newCluster(t)
 				id, secret := c.signIn(ana, true)
 				c.signIn("okta/bob", true)
+
 				if err := end(c, id, secret); err != nil {
 					t.Fatal(err)
 				}
 				synctest.Wait()
 				if len(c.valid) != 1 || c.sessions() != 1 {
-					t.Errorf("%d refresh tokens and %d records are left, want bob's", len(c.valid), c.sessions())
+					t.Errorf("%d refresh tokens and %d records are left, want only bob's one of each", len(c.valid), c.sessions())
 				}
 			})
 		})
@@ -486,33 +511,35 @@ func TestNewLeaderDoesNotEndALongIdleSignIn(t *testing.T) {
 		time.Sleep(6 * time.Hour) // beyond session.offline
 		c.elect(1)
 
-		if got, err := c.present().Renew(t.Context(), id, host, secret); err != nil || got.Unchecked {
-			t.Errorf("just after the election: %v, %v", got, err)
+		if got, err := c.currentLeader().Renew(t.Context(), id, host, secret); err != nil || got.Unchecked {
+			t.Errorf("Renew just after the election = %v, error %v; want a checked renewal", got, err)
 		}
 	})
 }
 
-func TestASignInEnds(t *testing.T) {
+func TestRenewalStopsAfterRevocationOrExpiry(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)
 		id, secret := c.signIn(ana, true)
 		browserOnly, itsSecret := c.signIn("okta/bob", false)
 		time.Sleep(40 * time.Minute)
-		if _, err := c.present().Renew(t.Context(), browserOnly, host, itsSecret); !errors.Is(err, signins.ErrAskBrowser) {
-			t.Errorf("without a refresh token: %v", err)
+		if _, err := c.currentLeader().Renew(t.Context(), browserOnly, host, itsSecret); !errors.Is(err, signins.ErrAskBrowser) {
+			t.Errorf("Renew without a refresh token: got error %v, want ErrAskBrowser", err)
 		}
+
 		for _, tc := range []struct {
 			proxy keyring.NodeState
 			want  error
 		}{{keyring.NodeLeft, nil}, {keyring.NodeQuarantined, signins.ErrOver}, {keyring.NodeRevoked, signins.ErrOver}} {
 			ofNode, itsSecret := c.signIn(ana, true)
 			c.proxy.State = tc.proxy
-			if _, err := c.present().Renew(t.Context(), ofNode, host, itsSecret); !errors.Is(err, tc.want) {
-				t.Errorf("of a node that is %s: %v", tc.proxy, err)
+			if _, err := c.currentLeader().Renew(t.Context(), ofNode, host, itsSecret); !errors.Is(err, tc.want) {
+				t.Errorf("Renew of a sign-in from a node that is %s: got error %v, want %v", tc.proxy, err, tc.want)
 			}
 			c.proxy.State = keyring.NodeActive
 		}
+
 		revoked := keyring.Revocation{Kind: keyring.RevokeSubject, Value: ana,
 			Revision: revision.Revision{Epoch: 1, Index: 9}}
 		at := revision.Revision{Epoch: 1, Index: 9}
@@ -520,53 +547,57 @@ func TestASignInEnds(t *testing.T) {
 		c.view = &state.View{Revision: at, Config: before.Config, Keyring: keyring.NewSnapshot(at, keyring.Contents{
 			Revocations: map[keyring.RevocationKind]map[string]*keyring.Revocation{
 				keyring.RevokeSubject: {ana: &revoked}}})}
-		if _, err := c.present().Renew(t.Context(), id, host, secret); !errors.Is(err, signins.ErrOver) {
-			t.Errorf("of a revoked user: %v", err)
+		if _, err := c.currentLeader().Renew(t.Context(), id, host, secret); !errors.Is(err, signins.ErrOver) {
+			t.Errorf("Renew for a revoked user: got error %v, want ErrOver", err)
 		}
+
 		c.view = before
 		id, secret = c.signIn(ana, true)
 		time.Sleep(10 * time.Minute)
 		c.view = &state.View{Revision: at, Config: before.Config, Keyring: keyring.NewSnapshot(at, keyring.Contents{
 			Nodes: map[string]*keyring.Node{"px": {ID: "px", Roles: []keyring.Role{keyring.RoleProxy},
 				State: keyring.NodeRevoked, StateSince: time.Now()}}})}
-		if _, err := c.present().Renew(t.Context(), id, host, secret); !errors.Is(err, signins.ErrOver) {
-			t.Errorf("after a proxy was revoked, which may have seen the cookie: %v", err)
+		if _, err := c.currentLeader().Renew(t.Context(), id, host, secret); !errors.Is(err, signins.ErrOver) {
+			t.Errorf("Renew after the revocation of a proxy that may have seen the cookie: got error %v, want ErrOver", err)
 		}
+
 		c.view = before
 		id, secret = c.signIn(ana, true)
 		time.Sleep(12*time.Hour + time.Minute)
-		if _, err := c.present().Renew(t.Context(), id, host, secret); !errors.Is(err, signins.ErrOver) {
-			t.Errorf("after 12 hours: %v", err)
+		if _, err := c.currentLeader().Renew(t.Context(), id, host, secret); !errors.Is(err, signins.ErrOver) {
+			t.Errorf("Renew after 12 hours: got error %v, want ErrOver", err)
 		}
-		if err := c.present().Sweep(t.Context()); err != nil || c.sessions() != 0 {
-			t.Errorf("%d records are left: %v", c.sessions(), err)
+		if err := c.currentLeader().Sweep(t.Context()); err != nil || c.sessions() != 0 {
+			t.Errorf("after Sweep: %d records left, error %v; want no records and no error", c.sessions(), err)
 		}
 	})
 }
 
-// A stolen proxy must not take over the sign-in of another.
-func TestANodeCannotChangeAnothersSignIn(t *testing.T) {
+// A compromised proxy must not take over a sign-in from another proxy.
+func TestProxyCannotOverwriteAnotherProxysSignIn(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)
 		id, _ := c.signIn(ana, true)
 		thief := &keyring.Node{ID: "proxy-2", Roles: []keyring.Role{keyring.RoleProxy}, State: keyring.NodeActive}
 		c.view.Keyring.Nodes[thief.ID] = thief
+
 		key := rand.Text()
 		forged := &iapmeshv1.SignIn{SessionId: id, RenewalKey: key,
 			Identity:   signins.IdentityProto(identity.Identity{Subject: ana, Groups: []string{"okta/admins"}}),
 			SignedInAt: state.Stamp(time.Now()), CheckedAt: state.Stamp(time.Now().Add(time.Second)),
 			Revision: state.RevisionProto(c.view.Revision), NodeId: "proxy-1"}
-		if err := c.present().Keep(t.Context(), thief, forged); !fault.Is(err, fault.Denied) {
-			t.Errorf("changed: %v", err)
+		if err := c.currentLeader().Keep(t.Context(), thief, forged); !fault.Is(err, fault.Denied) {
+			t.Errorf("Keep of another proxy's sign-in: got error %v, want Denied", err)
 		}
+
 		forged.SessionId = rand.Text()
-		if err := c.present().Keep(t.Context(), thief, forged); err != nil {
+		if err := c.currentLeader().Keep(t.Context(), thief, forged); err != nil {
 			t.Fatal(err)
 		}
-		got, err := c.present().Renew(t.Context(), forged.SessionId, host, signins.RenewalSecret(key, host))
+		got, err := c.currentLeader().Renew(t.Context(), forged.SessionId, host, signins.RenewalSecret(key, host))
 		if err != nil || got.NodeId != "proxy-2" {
-			t.Errorf("a sign-in of proxy-2 passes for one of %q: %v", got.GetNodeId(), err)
+			t.Errorf("the sign-in is attributed to node %q (error %v), want its real sender proxy-2", got.GetNodeId(), err)
 		}
 	})
 }

@@ -19,11 +19,11 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// filler gives every field of a record a value of its own, so that a field which a codec forgets is seen.
+// filler gives every field of a record a distinct value, so that a test notices a field that a codec omits.
 type filler struct{ n int }
 
-// words are the values of fields that are enumerations.
-var words = map[reflect.Type]string{
+// enumValues holds a valid value for each enumeration type.
+var enumValues = map[reflect.Type]string{
 	reflect.TypeFor[keyring.Role]():           string(keyring.RoleAggregator),
 	reflect.TypeFor[keyring.AdminRole]():      string(keyring.Operator),
 	reflect.TypeFor[keyring.KeyState]():       string(keyring.KeyRetiring),
@@ -66,9 +66,10 @@ func (f *filler) fill(t *testing.T, v reflect.Value) {
 		v.SetBytes([]byte("bytes " + strconv.Itoa(f.n)))
 		return
 	}
+
 	switch v.Kind() {
 	case reflect.String:
-		if word, ok := words[v.Type()]; ok {
+		if word, ok := enumValues[v.Type()]; ok {
 			v.SetString(word)
 			return
 		}
@@ -97,7 +98,7 @@ func (f *filler) fill(t *testing.T, v reflect.Value) {
 			f.fill(t, v.Field(i))
 		}
 	default:
-		t.Fatalf("no value for a %s", v.Type())
+		t.Fatalf("filler has no value for the type %s; add a case", v.Type())
 	}
 }
 
@@ -119,11 +120,11 @@ func unmarshal[M proto.Message](t *testing.T, e store.Entry, m M) M {
 func sameRecord(t *testing.T, what string, got, want any) {
 	t.Helper()
 	if diff := cmp.Diff(want, got, cmpopts.EquateComparable(netip.Prefix{})); diff != "" {
-		t.Errorf("%s lost something (-before +after):\n%s", what, diff)
+		t.Errorf("%s changed in the round trip (-before +after):\n%s", what, diff)
 	}
 }
 
-func TestNoRecordLosesAField(t *testing.T) {
+func TestKeyringRecordsRoundTripThroughProtobuf(t *testing.T) {
 	t.Parallel()
 	key := filled[keyring.Key](t)
 	gotKey, err := state.KeyOf(unmarshal(t, state.PutKey(key), &iapmeshv1.ProvisioningKey{}))
@@ -165,48 +166,50 @@ func TestNoRecordLosesAField(t *testing.T) {
 	sameRecord(t, "secret", state.SecretOf(unmarshal(t, state.PutSecret(secret), &iapmeshv1.Secret{})), secret)
 }
 
-// A zero record stays zero: no time becomes 1970, no state becomes the first of its list.
-func TestZeroStaysZero(t *testing.T) {
+// Zero values must stay zero: a zero time must not become 1970, and an empty state must not become the
+// first enum value.
+func TestZeroValuesSurviveRoundTrip(t *testing.T) {
 	t.Parallel()
 	public := make(ed25519.PublicKey, ed25519.PublicKeySize)
 	key, err := state.KeyOf(state.KeyProto(&keyring.Key{PublicKey: public}))
 	if err != nil || !key.NotBefore.IsZero() || !key.GraceUntil.IsZero() || key.State != "" ||
 		key.Cascade != "" || len(key.Grants) != 0 {
-		t.Errorf("key: %+v, %v", key, err)
+		t.Errorf("KeyOf = %+v, error %v; want zero times, state, cascade and grants", key, err)
 	}
+
 	if r := state.RevocationOf(state.RevocationProto(&keyring.Revocation{}),
 		revision.Revision{}); !r.ExpiresAt.IsZero() {
-		t.Errorf("revocation: %+v: it would be pruned", r)
+		t.Errorf("RevocationOf = %+v, want a zero ExpiresAt so that it is not pruned", r)
 	}
 }
 
-// A word that this version does not know becomes the empty one, which no lifecycle accepts.
-func TestUnknownWordsAreNoWords(t *testing.T) {
+// An enum value that this version does not know becomes the empty string, which no lifecycle accepts.
+func TestUnknownEnumValuesAreDropped(t *testing.T) {
 	t.Parallel()
 	if s := state.NodeStateOf(99); s != "" || (&keyring.Node{State: s}).Trusted() {
-		t.Errorf("node state %q", s)
+		t.Errorf("NodeStateOf(99) = %q, want an empty, untrusted state", s)
 	}
 	if r := state.RolesOf([]iapmeshv1.Role{99, iapmeshv1.Role_ROLE_PROXY}); len(r) != 1 ||
 		r[0] != keyring.RoleProxy {
-		t.Errorf("roles %v", r)
+		t.Errorf("RolesOf(99, proxy) = %v, want only proxy", r)
 	}
 }
 
-func TestRecordsThatCannotBeTrustedAreRefused(t *testing.T) {
+func TestMalformedKeyAndNodeRecordsAreRejected(t *testing.T) {
 	t.Parallel()
 	if _, err := state.KeyOf(&iapmeshv1.ProvisioningKey{PublicKey: make([]byte, 31)}); err == nil {
-		t.Error("a key with a public half of 31 bytes")
+		t.Error("KeyOf accepted a public key of 31 bytes, want an error")
 	}
 	if _, err := state.KeyOf(&iapmeshv1.ProvisioningKey{PublicKey: make([]byte, 32),
 		SourceCidrs: []string{"10.0.0.0/99"}}); err == nil {
-		t.Error("a key whose source range is not understood would admit from everywhere")
+		t.Error("KeyOf accepted an invalid source range, which would admit nodes from anywhere; want an error")
 	}
 	if _, err := state.NodeOf(&iapmeshv1.Node{}); err == nil {
-		t.Error("a node without a key")
+		t.Error("NodeOf accepted a node without a public key, want an error")
 	}
 }
 
-// authority is a real root: what the view's certificate pool takes.
+// authority returns a real root CA, because the view's certificate pool needs a valid certificate.
 func authority(t testing.TB) *keyring.Authority {
 	t.Helper()
 	a, _, err := keyring.NewAuthority(nil, time.Unix(1_700_000_000, 0).UTC(), "mesh.test")
@@ -216,7 +219,7 @@ func authority(t testing.TB) *keyring.Authority {
 	return &a
 }
 
-func TestAuthorityComesBack(t *testing.T) {
+func TestAuthorityRoundTripsThroughProtobuf(t *testing.T) {
 	t.Parallel()
 	at := time.Unix(1_700_000_000, 0).UTC()
 	first, firstKey, err := keyring.NewAuthority(nil, at, "mesh.test")
@@ -227,38 +230,41 @@ func TestAuthorityComesBack(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	changed, err := keyring.PrepareAuthority(map[string]*keyring.Authority{first.Serial: &first},
 		keyring.AuthorityKeys{first.Serial: firstKey, next.Serial: nextKey}, next, at)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	a := &changed[0]
 	a.RetiredAt, a.Revision = at.Add(time.Hour), revision.Revision{Epoch: 3, Index: 4}
 	got, err := state.AuthorityOf(unmarshal(t, state.PutAuthority(a), &iapmeshv1.Authority{}), a.Revision)
 	if err != nil || !got.Certificate.Equal(a.Certificate) || len(got.CrossCertificates) != 1 ||
 		!got.CrossCertificates[0].Equal(a.CrossCertificates[0]) {
-		t.Fatalf("authority: %+v, %v", got, err)
+		t.Fatalf("AuthorityOf = %+v, error %v; want the same certificate and cross certificate", got, err)
 	}
-	sameRecord(t, "authority", bare(got), bare(a))
+	sameRecord(t, "authority", withoutCertificates(got), withoutCertificates(a))
 
 	for name, p := range map[string]*iapmeshv1.Authority{
 		"a certificate":       {Serial: "1", Certificate: []byte("x")},
 		"a cross certificate": {Serial: "1", Certificate: first.Certificate.Raw, CrossCertificates: [][]byte{{1}}},
 	} {
 		if _, err := state.AuthorityOf(p, revision.Revision{}); err == nil {
-			t.Errorf("%s that is none", name)
+			t.Errorf("AuthorityOf accepted %s that cannot be parsed, want an error", name)
 		}
 	}
 }
 
-// bare is an authority without its certificates, which compare by themselves.
-func bare(a *keyring.Authority) keyring.Authority {
+// withoutCertificates returns a copy of an authority without its certificates, which are compared
+// separately.
+func withoutCertificates(a *keyring.Authority) keyring.Authority {
 	b := *a
 	b.Certificate, b.CrossCertificates = nil, nil
 	return b
 }
 
-func TestTheGossipRingComesBack(t *testing.T) {
+func TestGossipRingRoundTripsThroughProtobuf(t *testing.T) {
 	t.Parallel()
 	for _, phase := range []keyring.RingPhase{keyring.RingStable, keyring.RingInstall, keyring.RingUse} {
 		ring := filled[keyring.GossipRing](t)

@@ -18,12 +18,12 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestWhatANewerReleaseWroteIsNotInForce(t *testing.T) {
+func TestUnknownStateFromNewerReleaseIsNotAcknowledged(t *testing.T) {
 	t.Parallel()
 	spec := []byte(`{"kind":"Zone","name":"a","planet":"mars"}`)
 	hash := resource.HashOf(resource.Ref{Kind: "Zone", Name: "a"}, spec)
 	for cause, c := range map[state.Cause]struct {
-		entries []store.Entry // to delete the last one ends the problem
+		entries []store.Entry // deleting the last entry resolves the problem
 		says    string
 	}{
 		state.CauseConfiguration: {says: `unknown field "planet"`, entries: []store.Entry{
@@ -42,40 +42,44 @@ func TestWhatANewerReleaseWroteIsNotInForce(t *testing.T) {
 			source.send(false, c.entries...)
 			source.send(false, state.PutNode(node(1, "eu")))
 			source.source.OverrideStatus(&state.MembershipStatus{Node: node(1, "eu").ID, Since: mesh.CreatedAt.AddDate(99, 0, 0)})
+
 			p := source.source.Load().Problem
 			if p == nil || p.Cause != cause || !strings.Contains(p.Err.Error(), c.says) {
-				t.Fatalf("problem: %+v", p)
+				t.Fatalf("Problem = %+v, want the cause %s with %q", p, cause, c.says)
 			}
 			if got := source.source.InForce(); got != before.Revision {
-				t.Errorf("the node acknowledges %s, and understood only %s", got, before.Revision)
+				t.Errorf("InForce = %s, want %s, the last revision that the node understood", got, before.Revision)
 			}
 			if _, err := state.Build(append(c.entries, state.PutMesh(mesh)), before.Revision); err == nil {
-				t.Error("a snapshot with it is accepted")
+				t.Error("Build accepted a snapshot with the unknown entries, want an error")
 			}
+
 			v := source.send(false, store.Entry{Key: c.entries[len(c.entries)-1].Key, Deleted: true})
 			if v.Problem != nil || source.source.InForce() != v.Revision {
-				t.Errorf("after its removal: problem %+v, in force %s", v.Problem, source.source.InForce())
+				t.Errorf("after the entry was removed: Problem %+v, InForce %s; want no problem and the latest revision",
+					v.Problem, source.source.InForce())
 			}
 		})
 	}
 }
 
-func TestANewerFormatStopsTheNode(t *testing.T) {
+func TestNewerStateFormatStopsSource(t *testing.T) {
 	t.Parallel()
-	changes := make(script, 1)
+	changes := make(scriptedStore, 1)
 	entries := []store.Entry{entryOf(t, state.PathFormat, &iapmeshv1.StateFormat{Version: feature.Format + 1}),
 		state.PutMesh(mesh)}
 	changes <- store.Change{Revision: store.Revision{Epoch: 1, Index: 1}, Reset: true, Entries: entries}
 	close(changes)
+
 	source := state.NewSource(changes, slog.New(slog.DiscardHandler))
 	_, built := state.Build(entries, store.Revision{})
 	for _, err := range []error{source.Run(t.Context()), built} {
 		if err == nil || !strings.Contains(err.Error(), "written by a newer iapmesh") {
-			t.Errorf("error: %v", err)
+			t.Errorf("got error %v, want \"written by a newer iapmesh\"", err)
 		}
 	}
 	if source.Load() != nil {
-		t.Error("the state became a view")
+		t.Error("the source published a view of the newer format, want none")
 	}
 }
 
@@ -88,13 +92,13 @@ func entryOf(t testing.TB, key string, m proto.Message) store.Entry {
 	return store.Entry{Key: key, Value: value}
 }
 
-// with99 gives a message field 99, as a newer release would.
+// with99 adds the unknown field number 99 to a message, as a newer release would.
 func with99[M proto.Message](m M, value byte) M {
 	m.ProtoReflect().SetUnknown([]byte{0x98, 0x06, value})
 	return m
 }
 
-func TestKeepUnknown(t *testing.T) {
+func TestKeepUnknownPreservesFieldsOfNewerReleases(t *testing.T) {
 	t.Parallel()
 	type (
 		key       = iapmeshv1.ProvisioningKey
@@ -149,7 +153,8 @@ func FuzzKeepUnknown(f *testing.F) {
 		}
 		if err := proto.Unmarshal(once.Value, &after); err != nil || after.Name != before.Name ||
 			!slices.Equal(state.RolesOf(after.Grants), state.RolesOf(before.Grants)) {
-			t.Errorf("what the writer knows has changed: %v, was %v: %v", &after, &before, err)
+			t.Errorf("KeepUnknown changed known fields: got %v, want the name and grants of %v (error %v)",
+				&after, &before, err)
 		}
 	})
 }

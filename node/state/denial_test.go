@@ -13,7 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-func TestTheViewRefusesWhatIsSignedUntilTheMeshHasCommittedIt(t *testing.T) {
+func TestSignedDenialsApplyBeforeTheyAreCommitted(t *testing.T) {
 	t.Parallel()
 	at := time.Unix(1_700_000_000, 0)
 	admin := func(id string) *keyring.Admin {
@@ -23,6 +23,7 @@ func TestTheViewRefusesWhatIsSignedUntilTheMeshHasCommittedIt(t *testing.T) {
 	session := func(kid, node string) *keyring.SigningKey {
 		return &keyring.SigningKey{KID: kid, Node: node, Kind: keyring.SigningSession, State: keyring.SigningActive}
 	}
+
 	contents := keyring.Contents{
 		Mesh:   keyring.Mesh{ID: "m-1"},
 		Admins: map[string]*keyring.Admin{"u-ana": admin("u-ana"), "u-bob": admin("u-bob")},
@@ -35,6 +36,7 @@ func TestTheViewRefusesWhatIsSignedUntilTheMeshHasCommittedIt(t *testing.T) {
 		SigningKeys: map[string]*keyring.SigningKey{"s-px": session("s-px", "n-px"),
 			"s-ctl": session("s-ctl", "n-ctl"), "s-old": session("s-old", "n-px")},
 	}
+
 	now := revision.Revision{Epoch: 1, Index: 5}
 	denial := func(kind keyring.DenialKind, value string, block bool) *keyring.SignedDenial {
 		return &keyring.SignedDenial{Denial: keyring.Denial{Kind: kind, Value: value, Block: block, By: "u-ana",
@@ -49,8 +51,9 @@ func TestTheViewRefusesWhatIsSignedUntilTheMeshHasCommittedIt(t *testing.T) {
 		denial(keyring.DenySigningKey, "s-old", false), denial(keyring.DenyAdmin, "u-bob", false),
 	}
 	if n := len(before.OpenDenials(all)); n != len(all) {
-		t.Fatalf("%d of %d stand", n, len(all))
+		t.Fatalf("open denials = %d, want all %d", n, len(all))
 	}
+
 	denied := contents
 	denied.Deny(all, now)
 	after := keyring.NewSnapshot(now, denied)
@@ -68,21 +71,24 @@ func TestTheViewRefusesWhatIsSignedUntilTheMeshHasCommittedIt(t *testing.T) {
 		"administrator":          func(s *keyring.Snapshot) bool { return s.Admins["u-bob"].Check(at) != nil },
 	} {
 		if refused(before) || !refused(after) {
-			t.Errorf("%s: refused before: %t, after: %t", what, refused(before), refused(after))
+			t.Errorf("%s: refused before the denials %t and after them %t, want false and true",
+				what, refused(before), refused(after))
 		}
 	}
+
 	if !after.Nodes["n-ctl"].Trusted() {
-		t.Error("a denial evicts a control node, whose vote the mesh may need")
+		t.Error("a denial made a control node untrusted, want it kept because the mesh may need its vote")
 	}
 	if after.Nodes["n-px"].State.Final() {
-		t.Error("a denial revokes a node before the mesh has committed it")
+		t.Error("a denial put a node into a final state before it was committed")
 	}
+
 	var left []string
 	for _, d := range after.OpenDenials(all) {
 		left = append(left, d.Value)
 	}
 	if diff := cmp.Diff([]string{"n-px", "n-ctl"}, left); diff != "" {
-		t.Errorf("what is still to be committed where all else is refused (-want +got):\n%s", diff)
+		t.Errorf("denials that still need a commit differ (-want +got):\n%s", diff)
 	}
 }
 
@@ -99,6 +105,7 @@ func FuzzParseDenial(f *testing.F) {
 		f.Add(raw)
 		f.Add(raw[:len(raw)-1])
 	}
+
 	f.Add([]byte{})
 	f.Add(make([]byte, state.MaxSignedDenial+1))
 	f.Fuzz(func(t *testing.T, raw []byte) {
@@ -106,13 +113,14 @@ func FuzzParseDenial(f *testing.F) {
 		if err != nil {
 			return
 		}
+
 		if !bytes.Equal(append(bytes.Clone(d.Signature), d.Body...), raw) {
-			t.Fatal("it is not the bytes that it was read from")
+			t.Fatal("the parsed signature and body do not reproduce the input")
 		}
 		if err := d.Validate(); err != nil {
-			t.Fatalf("what was taken is not valid: %v", err)
+			t.Fatalf("ParseDenial accepted an invalid denial: %v", err)
 		}
 		var c keyring.Contents
-		c.Deny([]*keyring.SignedDenial{d}, revision.Revision{Epoch: 1}) // an empty state survives it
+		c.Deny([]*keyring.SignedDenial{d}, revision.Revision{Epoch: 1}) // must not panic on an empty state
 	})
 }

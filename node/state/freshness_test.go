@@ -13,7 +13,7 @@ import (
 
 var noon = time.Date(2026, 11, 23, 12, 0, 0, 0, time.UTC)
 
-// clock is set by hand.
+// clock is a fake clock that the test sets directly.
 type clock struct{ time.Time }
 
 func (c *clock) now() time.Time { return c.Time }
@@ -27,51 +27,57 @@ func wantAge(t *testing.T, f *state.Freshness, what string, age time.Duration, k
 	}
 }
 
-func TestAgeCountsFromTheQuestion(t *testing.T) {
+func TestViewAgeCountsFromTimeOfFreshnessQuery(t *testing.T) {
 	t.Parallel()
 	source, c := newTestSource(t), &clock{noon}
 	f := state.NewFreshness(source.source, c.now)
+
 	wantAge(t, f, "nothing asked", 0, false)
 	f.Answered(noon.Add(-time.Second), revision.Revision{}, 0)
 	wantAge(t, f, "an answer, but no view", 0, false)
 	source.send(true, state.PutMesh(mesh)) // revision 1
 	wantAge(t, f, "the view came", time.Second, true)
+
 	f.Answered(noon.Add(-2*time.Second), at(1), 0)
 	wantAge(t, f, "an older answer", time.Second, true)
 	f.Answered(noon, at(1), 300*time.Millisecond)
 	wantAge(t, f, "the answerer's own age on top", 300*time.Millisecond, true)
+
 	c.Time = noon.Add(5 * time.Second)
 	wantAge(t, f, "time passes", 5300*time.Millisecond, true)
 	f.Answered(c.Time, at(2), 0)
 	wantAge(t, f, "an answer that the view has yet to reach", 5300*time.Millisecond, true)
 	source.send(false, state.PutMesh(mesh))
 	wantAge(t, f, "the view reached it", 0, true)
+
 	c.Time = noon
 	wantAge(t, f, "the clock went back", 0, false)
 }
 
-// A view that lags by more answers than are remembered still learns how old it is.
-func TestAViewThatAlwaysLagsKnowsItsAge(t *testing.T) {
+// Even if the view lags by more answers than Freshness remembers, its age must become known.
+func TestAgeOfPermanentlyLaggingViewIsKnown(t *testing.T) {
 	t.Parallel()
 	source, c := newTestSource(t), &clock{noon}
 	f := state.NewFreshness(source.source, c.now)
 	source.send(true, state.PutMesh(mesh))
+
 	for i := range uint64(200) {
 		c.Time = noon.Add(time.Duration(i) * time.Second)
 		f.Answered(c.Time, at(i+2), 0)
 	}
+
 	wantAge(t, f, "nothing met yet", 0, false)
-	source.send(false, state.PutMesh(mesh)) // revision 2: the answer of noon
+	source.send(false, state.PutMesh(mesh)) // revision 2, which the answer at noon named
 	wantAge(t, f, "the first answer met", 199*time.Second, true)
 }
 
-func TestAgeAcrossARestart(t *testing.T) {
+func TestViewAgeIsRestoredAfterRestart(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
-		back  time.Duration // from when it was saved
-		view  uint64        // what the disk still held
-		age   time.Duration
-		known bool
+		downtime time.Duration // the time from saving to the restart
+		view     uint64        // the index of the latest revision on disk
+		age      time.Duration
+		known    bool
 	}{
 		"at once":                    {0, 2, time.Minute, true},
 		"a week off":                 {7 * 24 * time.Hour, 2, 7*24*time.Hour + time.Minute, true},
@@ -84,18 +90,20 @@ func TestAgeAcrossARestart(t *testing.T) {
 			source, c := newTestSource(t), &clock{noon.Add(time.Minute)}
 			before := state.NewFreshness(source.source, c.now)
 			if before.Save() != nil {
-				t.Error("an age that is not known was saved")
+				t.Error("Save returned data although the age is unknown, want nil")
 			}
+
 			source.send(true, state.PutMesh(mesh))
 			source.send(false, state.PutMesh(mesh))
 			before.Answered(noon, at(2), 0)
 			saved := before.Save()
 
-			w2, c2 := newTestSource(t), &clock{c.Add(tc.back)}
+			w2, c2 := newTestSource(t), &clock{c.Add(tc.downtime)}
 			after := state.NewFreshness(w2.source, c2.now)
 			if err := after.Restore(saved); err != nil {
 				t.Fatal(err)
 			}
+
 			wantAge(t, after, "before the view is loaded", 0, false)
 			for range tc.view {
 				w2.send(true, state.PutMesh(mesh))
@@ -105,14 +113,16 @@ func TestAgeAcrossARestart(t *testing.T) {
 	}
 }
 
-func TestASavedAgeThatIsWrongCountsForNothing(t *testing.T) {
+func TestInvalidSavedAgeIsIgnored(t *testing.T) {
 	t.Parallel()
 	source := newTestSource(t)
 	source.send(true, state.PutMesh(mesh))
 	f := state.NewFreshness(source.source, (&clock{noon}).now)
+
 	if err := f.Restore([]byte("{")); err == nil {
-		t.Error("half a file")
+		t.Error("Restore accepted truncated JSON, want an error")
 	}
+
 	future, err := json.Marshal(map[string]any{"as_of": noon.Add(time.Hour), "now": noon, "revision": at(1)})
 	if err != nil {
 		t.Fatal(err)
@@ -124,17 +134,19 @@ func TestASavedAgeThatIsWrongCountsForNothing(t *testing.T) {
 		}
 		wantAge(t, f, string(data), 0, false)
 	}
+
 	if err := f.RestoreFile(filepath.Join(t.TempDir(), "none")); err != nil {
-		t.Errorf("no file: %v", err)
+		t.Errorf("RestoreFile of a missing file: got error %v, want none", err)
 	}
 }
 
-func TestAViewAgesWhileTheMachineSleeps(t *testing.T) {
+func TestViewAgesWhileMachineIsSuspended(t *testing.T) {
 	t.Parallel()
 	source, c := newTestSource(t), clocktest.New()
 	source.send(true, state.PutMesh(mesh))
 	f := state.NewFreshness(source.source, c.Now)
 	f.Answered(c.Now(), at(1), 0)
+
 	c.Jump(13 * time.Hour)
 	wantAge(t, f, "after the sleep", 13*time.Hour, true)
 
@@ -144,6 +156,7 @@ func TestAViewAgesWhileTheMachineSleeps(t *testing.T) {
 	if err := restarted.Restore(f.Save()); err != nil {
 		t.Fatal(err)
 	}
+
 	c.Jump(-13 * time.Hour)
 	restarted.Answered(c.Now(), at(1), 0)
 	wantAge(t, restarted, "an answer after the clock was set back", 0, true)

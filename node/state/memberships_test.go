@@ -11,7 +11,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestAMembershipIsActiveWhileOneSessionHasIt(t *testing.T) {
+func TestMembershipIsActiveIfAnySessionHasRequesterGroup(t *testing.T) {
 	t.Parallel()
 	docs, err := resource.Parse("mesh.yaml", []byte(`
 {kind: Settings, name: mesh, issuer: "https://auth.example.com", sign_in_host: auth.example.com}
@@ -29,21 +29,23 @@ func TestAMembershipIsActiveWhileOneSessionHasIt(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	v, r := &state.View{Config: config}, &iapmeshv1.AccessRequest{Group: "root"}
 	newer := identity.Identity{Subject: "okta/carl"}
 	older := identity.Identity{Subject: "okta/carl", Groups: []string{"okta/eng"}}
+
 	if why := v.WhyInactive(r, newer, older); why != "" {
-		t.Errorf("with an older session that has the group: %s", why)
+		t.Errorf("WhyInactive with an older session that has the group = %q, want it active", why)
 	}
 	if why := v.WhyInactive(r); why != "" {
-		t.Errorf("without a known session: %s", why)
+		t.Errorf("WhyInactive without a known session = %q, want it active", why)
 	}
 	if v.WhyInactive(r, newer) == "" {
-		t.Error("active, although no session has the group")
+		t.Error("the membership is active although no session has the requesters' group, want it inactive")
 	}
 }
 
-func TestAMembershipCountsAsApprovedByEachOfItsApprovers(t *testing.T) {
+func TestApprovedByFindsMembershipsOfEachApprover(t *testing.T) {
 	t.Parallel()
 	now := time.Unix(1e9, 0)
 	request := func(id, user, approver string, left time.Duration) *iapmeshv1.AccessRequest {
@@ -51,6 +53,7 @@ func TestAMembershipCountsAsApprovedByEachOfItsApprovers(t *testing.T) {
 			Approver: &iapmeshv1.AccessPerson{Subject: approver}, SelfApproved: user == approver,
 			State: iapmeshv1.AccessRequestState_ACCESS_REQUEST_STATE_APPROVED, EndsAt: state.Stamp(now.Add(left))}
 	}
+
 	second := request("as the first of two", "eve", "ivy", time.Hour)
 	second.FirstApproval = &iapmeshv1.AccessApproval{Approver: &iapmeshv1.AccessPerson{Subject: "finn"}}
 	all := []*iapmeshv1.AccessRequest{
@@ -59,11 +62,12 @@ func TestAMembershipCountsAsApprovedByEachOfItsApprovers(t *testing.T) {
 		second, request("over", "gus", "finn", -time.Second), request("of another", "gus", "ivy", time.Hour),
 		request("an emergency", "finn", "finn", time.Hour),
 	}
+
 	var got []string
 	for _, r := range state.ApprovedBy(all, now, func(p *iapmeshv1.AccessPerson) bool { return p.Subject == "finn" }) {
 		got = append(got, r.Id)
 	}
 	if want := []string{"extended by another", "an extension", "as the first of two"}; !slices.Equal(got, want) {
-		t.Errorf("%q, want %q", got, want)
+		t.Errorf("ApprovedBy = %q, want %q", got, want)
 	}
 }

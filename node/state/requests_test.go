@@ -14,11 +14,13 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// A new mesh from a snapshot, a recovery and a move write all records again, in a later epoch.
-func TestAMembershipCountsOnlyInItsEpochAndCostsOthersNothing(t *testing.T) { //nolint:paralleltest // it counts allocations
+// Creating a mesh from a snapshot, a recovery and a store migration all rewrite every record in a later
+// epoch. The test also checks that users without a membership cost no allocations.
+func TestMembershipIsValidOnlyInItsEpoch(t *testing.T) { //nolint:paralleltest // it counts allocations
 	now := time.Now()
 	ana := identity.Identity{Subject: "okta/ana", Groups: []string{"okta/eng"}}
 	bob := identity.Identity{Subject: "okta/bob", Groups: ana.Groups}
+
 	for epoch, want := range map[uint64]int{1: 1, 2: 0} {
 		e := state.PutAccessRequest(&iapmeshv1.AccessRequest{Id: "1", Group: "root", Epoch: 1,
 			Requester: &iapmeshv1.AccessPerson{Subject: ana.Subject}, EndsAt: state.Stamp(now.Add(time.Hour)),
@@ -29,16 +31,17 @@ func TestAMembershipCountsOnlyInItsEpochAndCostsOthersNothing(t *testing.T) { //
 			t.Fatal(err)
 		}
 		v.Config.TemporaryGroups["root"] = &resource.TemporaryGroup{Requesters: ana.Groups}
+
 		if got := v.Memberships(&ana, now); len(got) != want {
-			t.Errorf("in epoch %d: %v", epoch, got)
+			t.Errorf("Memberships in epoch %d = %v, want %d", epoch, got, want)
 		}
 		if n := testing.AllocsPerRun(100, func() { v.Memberships(&bob, now).Groups() }); n > 0 {
-			t.Errorf("a user without a membership costs %v allocations", n)
+			t.Errorf("Memberships of a user without any made %v allocations, want 0", n)
 		}
 	}
 }
 
-func TestTheBlockOfAnAddressEndsItsMemberships(t *testing.T) {
+func TestBlockingEmailAddressVoidsItsAccessRequests(t *testing.T) {
 	t.Parallel()
 	at := store.Revision{Epoch: 1, Index: 1}
 	request := state.PutAccessRequest(&iapmeshv1.AccessRequest{Id: "1", Group: "root", Epoch: 1,
@@ -46,12 +49,14 @@ func TestTheBlockOfAnAddressEndsItsMemberships(t *testing.T) {
 	block := state.PutRevocation(&keyring.Revocation{Kind: keyring.RevokeSubject, Value: "okta/old", Block: true,
 		Addresses: keyring.BlockedAddresses("").With("okta/old", keyring.BlockedAddress{Email: "ana@example.com"})})
 	request.Revision, block.Revision = at, at
+
 	v, err := state.Build([]store.Entry{request, block}, at)
 	if err != nil {
 		t.Fatal(err)
 	}
 	v.Config.TemporaryGroups["root"] = &resource.TemporaryGroup{}
+
 	if why := slices.Collect(maps.Values(v.VoidAccessRequests())); !slices.Equal(why, []string{state.RequesterRevoked}) {
-		t.Errorf("void: %q", why)
+		t.Errorf("reasons from VoidAccessRequests = %q, want only RequesterRevoked", why)
 	}
 }

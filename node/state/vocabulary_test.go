@@ -22,12 +22,12 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// vocabulary is everything that the state can say, in the spelling of feature.Feature, with "resource",
-// "record", "key" or "cedar" before it.
+// vocabulary is the set of all kinds, fields, store keys and Cedar words that the state can contain. Each
+// term is spelled as in feature.Feature, after the prefix "resource", "record", "key" or "cedar".
 type vocabulary map[string]bool
 
-// A node of an older release does not understand a new field or kind, so each one needs a row in the table of
-// features. docs/adding-a-feature.md says how.
+// A node of an older release does not understand a new field or kind, so each one needs a row in the
+// feature table. See docs/adding-a-feature.md.
 func TestEveryNewFieldAndKindHasAFeature(t *testing.T) {
 	t.Parallel()
 	for _, release := range []string{"0.2", version.PreviousRelease} {
@@ -38,7 +38,7 @@ func TestEveryNewFieldAndKindHasAFeature(t *testing.T) {
 	}
 }
 
-// Nodes report only the names of their features, so a row must mean what it meant in its release.
+// Nodes report only the names of their features, so the meaning of a released row must not change.
 func TestReleasedRowsNeverChange(t *testing.T) {
 	t.Parallel()
 	released := vocabularyOf(t, version.PreviousRelease)
@@ -50,14 +50,14 @@ func TestReleasedRowsNeverChange(t *testing.T) {
 	}
 }
 
-// The row of a released field does not stand for what is added below that field later.
+// The feature row of a released field does not cover subfields that are added later.
 func TestAReleasedRowCoversNoNewField(t *testing.T) {
 	t.Parallel()
 	today := todaysVocabulary(t)
 	today["resource Route.ssh.banner"] = true
 	findings := checkTable(rowsAfter(version.PreviousRelease), vocabularyOf(t, version.PreviousRelease), today)
 	if !strings.Contains(strings.Join(findings, "\n"), "Route.ssh.banner is new") {
-		t.Errorf("the findings are %q", findings)
+		t.Errorf("findings = %q, want one that Route.ssh.banner is new", findings)
 	}
 }
 
@@ -67,7 +67,7 @@ func rowsAfter(release string) feature.Table {
 	return slices.DeleteFunc(feature.All(), func(f feature.Feature) bool { return slices.Contains(released, f.Name) })
 }
 
-func TestAMissingRowIsFound(t *testing.T) {
+func TestFeatureCheckDetectsMissingOrMisspeltRow(t *testing.T) {
 	t.Parallel()
 	for term, row := range map[string]feature.Feature{
 		"resource Route.affinity": {Resources: []string{"Route.affinity"}},
@@ -83,15 +83,16 @@ func TestAMissingRowIsFound(t *testing.T) {
 		old, today := vocabularyOf(t, "0.2"), todaysVocabulary(t)
 		maps.DeleteFunc(old, func(have string, _ bool) bool { return have == term || strings.HasPrefix(have, term+".") })
 		if findings := checkTable(feature.All(), old, today); !strings.Contains(strings.Join(findings, "\n"), term) {
-			t.Errorf("%s has no row, and the findings are %q", term, findings)
+			t.Errorf("%s without a row: findings = %q, want the term reported", term, findings)
 		}
 		if findings := checkTable(append(feature.All(), row), old, today); len(findings) > 0 {
-			t.Errorf("%s has a row, and the findings are %q", term, findings)
+			t.Errorf("%s with a row: findings = %q, want none", term, findings)
 		}
 	}
+
 	misspelt := append(feature.All(), feature.Feature{Name: "x", Resources: []string{"Route.afinity"}})
 	if len(checkTable(misspelt, vocabularyOf(t, "0.2"), todaysVocabulary(t))) != 1 {
-		t.Error("a row that names no field is not found")
+		t.Error("checkTable did not report exactly one finding for a row with a misspelt field")
 	}
 }
 
@@ -109,10 +110,12 @@ func checkTable(table feature.Table, old, today vocabulary) (findings []string) 
 			}
 			return terms
 		}
+
 		named(slices.Collect(maps.Keys(f.Values)), "resource")
 		rows = slices.Concat(rows, named(f.Resources, "resource"), named(f.Records, "record"), named(f.Keys, "key"),
 			named(f.Optional, "record", "key"))
 	}
+
 	for _, term := range slices.Sorted(maps.Keys(today)) {
 		word, isCedar := strings.CutPrefix(term, "cedar ")
 		switch {
@@ -126,20 +129,21 @@ func checkTable(table feature.Table, old, today vocabulary) (findings []string) 
 	return findings
 }
 
-// A field that is written although it is not set would reach old nodes with every resource of its kind.
+// A new field that is encoded even when unset would reach older nodes in every resource of its kind.
 func TestNewFieldsAreOmittedUnlessSet(t *testing.T) {
 	t.Parallel()
 	old := vocabularyOf(t, version.PreviousRelease)
 	resourceFields(t, func(path string, f reflect.StructField) {
 		parent := path[:strings.LastIndexByte(path, '.')]
 		if old["resource "+parent] && !old["resource "+path] && !strings.Contains(f.Tag.Get("json"), ",omit") {
-			t.Errorf("%s needs omitempty or omitzero", path)
+			t.Errorf("the new field %s needs omitempty or omitzero in its json tag", path)
 		}
 	})
 }
 
-// vocabularyOf reads what a release could say, and its rows. With IAPMESH_NEW_RELEASE set to that release,
-// it is first written from this source: see "Making a release" in docs/contributing/releasing.md.
+// vocabularyOf reads a release's vocabulary and feature rows from testdata. If IAPMESH_NEW_RELEASE is set
+// to that release, it first writes the file from the current source: see "Making a release" in
+// docs/contributing/releasing.md.
 func vocabularyOf(t *testing.T, release string) vocabulary {
 	t.Helper()
 	file := "testdata/vocabulary-" + release + ".txt"
@@ -151,10 +155,12 @@ func vocabularyOf(t *testing.T, release string) vocabulary {
 			t.Fatal(err)
 		}
 	}
+
 	text, err := os.ReadFile(file)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	v := vocabulary{}
 	for line := range strings.Lines(string(text)) {
 		v[strings.TrimSpace(line)] = true
@@ -169,17 +175,20 @@ func todaysVocabulary(t *testing.T) vocabulary {
 		v["resource "+kind] = true
 	}
 	resourceFields(t, func(path string, _ reflect.StructField) { v["resource "+path] = true })
+
 	for _, word := range regexp.MustCompile(`[A-Za-z_]\w*`).FindAllString(policy.Schema(nil), -1) {
 		v["cedar "+word] = true
 	}
+
 	for _, key := range constants(t, ".", `\b(?:Prefix|Path)[A-Z]\w*\s*= "([^"]+)"`) {
 		v["key "+key] = true
 		if m := state.MessageAt(key); m != nil {
 			v.addMessage(m.ProtoReflect().Descriptor())
 		} else {
-			t.Errorf("messageAt does not say which message lies at %s", key)
+			t.Errorf("messageAt has no message type for the key %s", key)
 		}
 	}
+
 	for _, kind := range constants(t, "../../keyring", `\bRevocationKind\s*= "([^"]+)"`) {
 		v["key "+state.PrefixRevocation+kind+"/"] = true
 	}
@@ -199,13 +208,14 @@ func constants(t *testing.T, dir, pattern string) (values []string) {
 			values = append(values, string(m[1]))
 		}
 	}
+
 	if len(values) == 0 {
-		t.Fatalf("%s has no constant like %s", dir, pattern)
+		t.Fatalf("%s has no constant that matches %s", dir, pattern)
 	}
 	return values
 }
 
-// addRows adds what switches on each feature of a release.
+// addRows adds one term for each feature of a release, which lists what activates the feature.
 func (v vocabulary) addRows(table feature.Table, release string) {
 	for _, f := range table {
 		if slices.Contains(table.Of(release), f.Name) {
@@ -258,6 +268,7 @@ func resourceFields(t *testing.T, visit func(path string, f reflect.StructField)
 			}
 		}
 	}
+
 	for _, kind := range resource.Kinds() {
 		spec, err := resource.NewSpec(kind)
 		if err != nil {

@@ -34,22 +34,23 @@ func withRatio(ratio float64) *tracing.Tracer {
 	return tracing.New(tracing.Config{OTLP: "http://127.0.0.1:1", SampleRatio: ratio}, tracing.Node{})
 }
 
-// passOn returns the trace context that an application gets.
-func passOn(t *tracing.Tracer, caller tracing.Caller, h http.Header) http.Header {
+// forwardedHeaders returns the trace context headers that an application would receive.
+func forwardedHeaders(t *tracing.Tracer, caller tracing.Caller, h http.Header) http.Header {
 	out := h.Clone()
 	tracing.Inject(t.Start(h, caller, time.Now()), out)
 	return out
 }
 
-func TestATraceContextCountsAsFarAsItsCallerIsTrusted(t *testing.T) {
+func TestTraceContextIsHonoredByCallerTrustLevel(t *testing.T) {
 	t.Parallel()
 	long := "a=" + strings.Repeat("x", 254) + "\nb=" + strings.Repeat("x", 253) // 512 bytes with the comma
+
 	for name, tc := range map[string]struct {
 		caller             tracing.Caller
 		ratio              float64
-		parent, state      string // lines
+		parent, state      string // header values, one per line
 		continued, samples bool
-		passed             string
+		wantState          string
 	}{
 		"anonymous asks":         {tracing.Anonymous, 0, sampled, "a=1", false, false, ""},
 		"anonymous hides":        {tracing.Anonymous, 1, unsampled, "a=1", false, true, ""},
@@ -64,12 +65,13 @@ func TestATraceContextCountsAsFarAsItsCallerIsTrusted(t *testing.T) {
 		"a node has sampled":     {tracing.OtherNode, 0, sampled, "a=1", true, true, "a=1"},
 		"a node has not":         {tracing.OtherNode, 1, unsampled, "", true, false, ""},
 	} {
-		out := passOn(withRatio(tc.ratio), tc.caller, http.Header{"Traceparent": strings.Split(tc.parent, "\n"),
+		out := forwardedHeaders(withRatio(tc.ratio), tc.caller, http.Header{"Traceparent": strings.Split(tc.parent, "\n"),
 			"Tracestate": strings.Split(tc.state, "\n")})
 		parent, state := strings.Join(out["Traceparent"], "\n"), strings.Join(out["Tracestate"], "\n")
-		if len(parent) != len(sampled) || strings.Contains(parent, "00f067aa0ba902b7") || state != tc.passed ||
+		if len(parent) != len(sampled) || strings.Contains(parent, "00f067aa0ba902b7") || state != tc.wantState ||
 			strings.Contains(parent, theirTrace) != tc.continued || (parent[54]&1 == 1) != tc.samples {
-			t.Errorf("%s: the application gets %q and %q", name, parent, state)
+			t.Errorf("%s: the application gets traceparent %q and tracestate %q; want a new span ID, trace continued %v, sampled %v and tracestate %q",
+				name, parent, state, tc.continued, tc.samples, tc.wantState)
 		}
 	}
 }
@@ -85,20 +87,22 @@ func TestCallersCannotForceSamplingWithoutLimit(t *testing.T) {
 			}
 			return n
 		}
+
 		tracer := withRatio(0)
 		for range 3 {
 			if n := count(tracer, tracing.Anonymous, sampled); n != 0 {
-				t.Errorf("%d anonymous requests were sampled", n)
+				t.Errorf("sampled anonymous requests = %d, want 0", n)
 			}
 			if n := count(tracer, tracing.Authenticated, sampled); n != 100 {
 				t.Errorf("%d requests were sampled in a second, want 100", n)
 			}
 			time.Sleep(time.Second)
 		}
-		// The SDK's own sampler by ratio would take this id each time.
+
+		// The SDK's own ratio sampler would sample this trace ID every time.
 		lowest := "00-00000000000000010000000000000000-00f067aa0ba902b7-00"
 		if n := count(withRatio(0.1), tracing.Authenticated, lowest); n < 750 || n > 1250 { // 8 standard deviations
-			t.Errorf("%d of 10000 requests were sampled with a ratio of 0.1", n)
+			t.Errorf("%d of 10000 requests were sampled at a ratio of 0.1, want 750 to 1250", n)
 		}
 	})
 }
@@ -109,15 +113,15 @@ func FuzzTraceContext(f *testing.F) {
 	valid := regexp.MustCompile(`^00-[0-9a-f]{32}-[0-9a-f]{16}-0[0-3] [ -~]{0,512}$`)
 	tracer := withRatio(0.5)
 	f.Fuzz(func(t *testing.T, parent, state string) {
-		out := passOn(tracer, tracing.Authenticated, http.Header{"Traceparent": {parent}, "Tracestate": {state}})
+		out := forwardedHeaders(tracer, tracing.Authenticated, http.Header{"Traceparent": {parent}, "Tracestate": {state}})
 		if got := out.Get("Traceparent") + " " + out.Get("Tracestate"); !valid.MatchString(got) {
-			t.Errorf("the application gets %q", got)
+			t.Errorf("the application gets the trace context %q, want a well-formed one", got)
 		}
 	})
 }
 
-// running is a tracer that samples everything.
-type running struct {
+// runningTracer is a started tracer that samples every request.
+type runningTracer struct {
 	*tracing.Tracer
 	t        *testing.T
 	registry *prometheus.Registry
@@ -125,12 +129,13 @@ type running struct {
 	stop     func()
 }
 
-func run(t *testing.T, c tracing.Config) *running {
+func run(t *testing.T, c tracing.Config) *runningTracer {
 	t.Helper()
-	r := &running{t: t, registry: prometheus.NewRegistry()}
+	r := &runningTracer{t: t, registry: prometheus.NewRegistry()}
 	c.SampleRatio = 1
 	r.Tracer = tracing.New(c, tracing.Node{Registerer: r.registry,
 		Logger: slog.New(slog.NewTextHandler(&r.log, nil))})
+
 	ctx, cancel := context.WithCancel(t.Context())
 	done := make(chan error)
 	go func() { done <- r.Run(ctx) }()
@@ -144,13 +149,13 @@ func run(t *testing.T, c tracing.Config) *running {
 	return r
 }
 
-func (r *running) requests(n int) {
+func (r *runningTracer) requests(n int) {
 	for range n {
 		r.Start(nil, tracing.Anonymous, time.Now()).End()
 	}
 }
 
-func (r *running) spans(result string) int {
+func (r *runningTracer) spans(result string) int {
 	families, _ := r.registry.Gather()
 	for _, m := range families[0].Metric {
 		if m.Label[0].GetValue() == result {
@@ -160,13 +165,13 @@ func (r *running) spans(result string) int {
 	return -1
 }
 
-func (r *running) await(result string, n int) {
+func (r *runningTracer) await(result string, n int) {
 	r.t.Helper()
 	poll := time.NewTicker(10 * time.Millisecond)
 	defer poll.Stop()
 	for deadline := time.Now().Add(patience); r.spans(result) != n; <-poll.C {
 		if time.Now().After(deadline) {
-			r.t.Fatalf("%d spans are %s, want %d", r.spans(result), result, n)
+			r.t.Fatalf("timed out with %d spans counted as %s, want %d", r.spans(result), result, n)
 		}
 	}
 }
@@ -178,7 +183,7 @@ func write(t *testing.T, path string, data []byte) {
 	}
 }
 
-func TestTheTokenIsReadAgainAndIsNotLogged(t *testing.T) {
+func TestCollectorTokenIsReloadedAndNeverLogged(t *testing.T) {
 	t.Parallel()
 	var collector otlp.Collector
 	server := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -191,61 +196,69 @@ func TestTheTokenIsReadAgainAndIsNotLogged(t *testing.T) {
 	server.TLS = &tls.Config{MinVersion: tls.VersionTLS13}
 	server.StartTLS()
 	t.Cleanup(server.Close)
+
 	c := tracing.Config{OTLP: server.URL + "/v1/traces"}
 	c.Token.File, c.TLS.CAFile = filepath.Join(t.TempDir(), "token"), filepath.Join(t.TempDir(), "ca.pem")
 	if err := c.Check("tracing"); err == nil || !strings.Contains(err.Error(), "tracing.tls") {
-		t.Errorf("without its files: %v", err)
+		t.Errorf("Check without the token and CA files: got error %v, want one about tracing.tls", err)
 	}
+
 	write(t, c.TLS.CAFile, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: server.Certificate().Raw}))
 	write(t, c.Token.File, []byte("s3cret\n"))
 	tracer := run(t, c)
 	tracer.requests(3)
 	tracer.await("failed", 3)
+
 	write(t, c.Token.File, []byte("right\n"))
 	tracer.requests(600)
 	tracer.await("sent", 600)
+
 	tracer.stop()
 	if log := tracer.log.String(); !strings.Contains(log, "401") || strings.Contains(log, "s3cret") {
-		t.Errorf("the log: %s", log)
+		t.Errorf("log = %s, want it to contain 401 but not the token", log)
 	}
 	if n := len(collector.Spans()); n != 600 {
-		t.Errorf("the collector has %d spans", n)
+		t.Errorf("spans at the collector = %d, want 600", n)
 	}
 }
 
-func TestTheLastSpansAreSentAtTheEnd(t *testing.T) {
+func TestPendingSpansAreFlushedOnStop(t *testing.T) {
 	t.Parallel()
 	var collector otlp.Collector
 	server := httptest.NewServer(&collector)
 	t.Cleanup(server.Close)
 	tracer := run(t, tracing.Config{OTLP: server.URL + "/v1/traces"})
+
 	tracer.requests(10)
 	began := time.Now()
 	tracer.stop()
-	if n := len(collector.Spans()); n != 10 && time.Since(began) < 2*time.Second { // else the machine has paused
-		t.Errorf("the collector has %d of 10 spans", n)
+	if n := len(collector.Spans()); n != 10 && time.Since(began) < 2*time.Second { // a longer time means that the machine paused
+		t.Errorf("spans at the collector after the stop = %d, want 10", n)
 	}
 }
 
-func TestNobodyWaitsForACollectorThatHangs(t *testing.T) {
+func TestHangingCollectorBlocksNeitherRequestsNorStop(t *testing.T) {
 	t.Parallel()
-	called, over := make(chan struct{}, 100), make(chan struct{})
+	called, testDone := make(chan struct{}, 100), make(chan struct{})
 	server := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {
 		called <- struct{}{}
-		<-over
+		<-testDone
 	}))
 	t.Cleanup(server.Close)
-	defer close(over)
+	defer close(testDone)
+
 	tracer := run(t, tracing.Config{OTLP: server.URL})
 	tracer.requests(1)
 	<-called
-	tracer.requests(20_000) // if they waited for room, they would need minutes, and none would be dropped
+
+	tracer.requests(20_000) // if requests waited for queue space, this would take minutes and drop no spans
 	if n := tracer.spans("dropped"); n < 10_000 || n > 20_000-4096 {
-		t.Errorf("%d spans were dropped", n)
+		t.Errorf("dropped spans = %d, want 10000 to 15904", n)
 	}
+
 	began := time.Now()
 	tracer.stop()
-	if took := time.Since(began); took > time.Minute { // 2 s; 90 s if it waited for each batch
-		t.Errorf("it took %s to stop", took)
+	if took := time.Since(began); took > time.Minute { // it takes 2 s, and would take 90 s if it waited for each batch
+		t.Errorf("stopping took %s, want less than a minute", took)
 	}
 }

@@ -19,13 +19,14 @@ import (
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
-// certificate makes one with the common name localhost. Without an issuer, it is self-signed.
+// certificate issues a certificate with the common name localhost. If issuer is nil, it is self-signed.
 func certificate(t *testing.T, issuer *tls.Certificate, change func(*x509.Certificate)) *tls.Certificate {
 	t.Helper()
 	public, key, err := ed25519.GenerateKey(nil)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	c := &x509.Certificate{Subject: pkix.Name{CommonName: "localhost"}, NotAfter: time.Now().Add(time.Hour),
 		IsCA: true, BasicConstraintsValid: true}
 	change(c)
@@ -33,6 +34,7 @@ func certificate(t *testing.T, issuer *tls.Certificate, change func(*x509.Certif
 	if issuer == nil {
 		issuer = out
 	}
+
 	der, err := x509.CreateCertificate(rand.Reader, c, issuer.Leaf, public, issuer.PrivateKey)
 	if err == nil {
 		out.Leaf, err = x509.ParseCertificate(der)
@@ -40,11 +42,12 @@ func certificate(t *testing.T, issuer *tls.Certificate, change func(*x509.Certif
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	out.Certificate = append([][]byte{der}, issuer.Certificate...)
 	return out
 }
 
-func TestACertificateWithoutAHostCountsOnlyIfItIsInCA(t *testing.T) {
+func TestCertificateWithoutHostNameMustItselfBeInCA(t *testing.T) {
 	t.Parallel()
 	plain := func(*x509.Certificate) {}
 	named := func(c *x509.Certificate) { c.IPAddresses = []net.IP{net.IPv4(127, 0, 0, 1)} }
@@ -53,9 +56,10 @@ func TestACertificateWithoutAHostCountsOnlyIfItIsInCA(t *testing.T) {
 	expired := certificate(t, nil, func(c *x509.Certificate) { c.NotAfter = time.Now().Add(-time.Hour) })
 	appended := certificate(t, nil, plain)
 	appended.Certificate = append(appended.Certificate, own.Leaf.Raw)
+
 	for name, tc := range map[string]struct {
-		shown, trusted *tls.Certificate
-		failure        string
+		presented, trusted *tls.Certificate
+		failure            string
 	}{
 		"self-signed":              {own, own, ""},
 		"issued, and itself in ca": {issued, issued, ""},
@@ -70,15 +74,16 @@ func TestACertificateWithoutAHostCountsOnlyIfItIsInCA(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			s := httptest.NewUnstartedServer(http.HandlerFunc(protocol))
-			s.TLS, s.Config.ErrorLog = &tls.Config{Certificates: []tls.Certificate{*tc.shown}}, log.New(io.Discard, "", 0)
+			s := httptest.NewUnstartedServer(http.HandlerFunc(writeProtocol))
+			s.TLS, s.Config.ErrorLog = &tls.Config{Certificates: []tls.Certificate{*tc.presented}}, log.New(io.Discard, "", 0)
 			s.StartTLS()
 			defer s.Close()
+
 			m := member(s.URL, "")
 			m.CA = string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: tc.trusted.Leaf.Raw}))
 			_, _, err := send(t, newPool(t).Group("", []upstream.Member{m}), http.MethodGet, "")
 			if (err == nil) != (tc.failure == "") || err != nil && !strings.Contains(err.Error(), tc.failure) {
-				t.Errorf("error %v, want %q", err, tc.failure)
+				t.Errorf("request: got error %v, want %q (empty means no error)", err, tc.failure)
 			}
 		})
 	}
@@ -93,8 +98,8 @@ func TestVerifyCASkipsOnlyTheHostName(t *testing.T) {
 	ca := certificate(t, nil, nameless)
 
 	for name, tc := range map[string]struct {
-		shown   *tls.Certificate
-		failure string
+		presented *tls.Certificate
+		failure   string
 	}{
 		"no host":            {certificate(t, ca, nameless), ""},
 		"another host":       {certificate(t, ca, otherHost), ""},
@@ -104,8 +109,8 @@ func TestVerifyCASkipsOnlyTheHostName(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			s := httptest.NewUnstartedServer(http.HandlerFunc(protocol))
-			s.TLS = &tls.Config{Certificates: []tls.Certificate{*tc.shown}}
+			s := httptest.NewUnstartedServer(http.HandlerFunc(writeProtocol))
+			s.TLS = &tls.Config{Certificates: []tls.Certificate{*tc.presented}}
 			s.Config.ErrorLog = log.New(io.Discard, "", 0)
 			s.StartTLS()
 			defer s.Close()
@@ -114,7 +119,7 @@ func TestVerifyCASkipsOnlyTheHostName(t *testing.T) {
 			m.CA, m.Verify = string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: ca.Leaf.Raw})), "ca"
 			_, _, err := send(t, newPool(t).Group("", []upstream.Member{m}), http.MethodGet, "")
 			if (err == nil) != (tc.failure == "") || err != nil && !strings.Contains(err.Error(), tc.failure) {
-				t.Errorf("error %v, want %q", err, tc.failure)
+				t.Errorf("request: got error %v, want %q (empty means no error)", err, tc.failure)
 			}
 		})
 	}

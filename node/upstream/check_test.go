@@ -18,8 +18,9 @@ import (
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
-// An application knows best if it can work. Nodes ask it, and send requests elsewhere if it says no.
-func TestHealthChecks(t *testing.T) {
+// Only the application knows whether it can serve requests. Nodes ask it, and send requests elsewhere if it
+// reports a failure.
+func TestHealthCheckEjectsAndRestoresUpstream(t *testing.T) {
 	t.Parallel()
 	var failing atomic.Bool
 	web := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -38,7 +39,7 @@ func TestHealthChecks(t *testing.T) {
 	go server.Serve(l)
 	defer server.Stop()
 
-	down, open := closed(t)
+	down, open := closedPort(t)
 	for name, tc := range map[string]struct {
 		url, health string
 		work        func(bool)
@@ -65,6 +66,7 @@ func TestHealthChecks(t *testing.T) {
 			m.Health = tc.health
 			g := pool.Group("eu", []upstream.Member{m, member("http://127.0.0.1:1", "us")})
 			checked := g.Upstreams()[0]
+
 			for _, works := range []bool{false, true} {
 				tc.work(works)
 				ctx, cancel := context.WithTimeout(t.Context(), patience)
@@ -73,15 +75,16 @@ func TestHealthChecks(t *testing.T) {
 				}
 				cancel()
 				if checked.Healthy() != works || (g.Pick() == checked) != works {
-					t.Errorf("it works: %v, healthy: %v, picked: %v", works, checked.Healthy(), g.Pick().Name)
+					t.Errorf("application working: %v; Healthy = %v, picked %v; want it healthy and picked only while it works",
+						works, checked.Healthy(), g.Pick().Name)
 				}
 			}
 		})
 	}
 }
 
-// Nodes report why an upstream fails to the leader, whose messages have limits.
-func TestAFailureIsShortText(t *testing.T) {
+// Nodes report an upstream's failure reason to the leader, whose messages are limited in size.
+func TestFailureReasonIsShortValidUTF8(t *testing.T) {
 	t.Parallel()
 	for name, answer := range map[string]string{
 		"no UTF-8": "HTTP/1.1 500 D\xe9faut\r\nContent-Length: 0\r\n\r\n",
@@ -89,41 +92,46 @@ func TestAFailureIsShortText(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			url, _ := wire{}.speak(t, answer, true)
+			url, _ := wire{}.startRawServer(t, answer, true)
 			pool := newPool(t)
 			pool.Every = time.Millisecond
 			m := member(url, "")
 			m.Health = "/healthz"
 			g := pool.Group("", []upstream.Member{m})
+
 			pool.Check(t.Context(), []*upstream.Group{g})
 			f := g.Upstreams()[0].Failure()
 			if f.Err == nil || !strings.Contains(f.Err.Error(), "500") || !utf8.ValidString(f.Err.Error()) || len(f.Err.Error()) > 600 {
-				t.Errorf("%.100q", f.Err)
+				t.Errorf("failure = %.100q, want valid UTF-8 of at most 600 bytes that contains 500", f.Err)
 			}
 		})
 	}
 }
 
-// An instance that is back need not wait until a request of a user shows it.
-func TestAHealthCheckShowsThatAnUpstreamIsBack(t *testing.T) {
+// A recovered instance must not have to wait for a user's request to be marked healthy.
+func TestHealthCheckDetectsRecoveredUpstream(t *testing.T) {
 	t.Parallel()
-	down, open := closed(t)
+	down, open := closedPort(t)
 	pool := newPool(t)
 	pool.Every = time.Millisecond
 	m := member(down, "eu")
 	m.Health = "/healthz"
 	g := pool.Group("eu", []upstream.Member{m, member(serve(t, "other"), "")})
 	first := g.Upstreams()[0]
+
 	if _, _, err := send(t, g, http.MethodGet, ""); err != nil || first.Healthy() {
-		t.Fatalf("healthy: %v; %v", first.Healthy(), err)
+		t.Fatalf("after a request: first upstream healthy = %v, error %v; want it unhealthy and the request served by the other",
+			first.Healthy(), err)
 	}
+
 	s := &httptest.Server{Listener: open(), Config: &http.Server{Handler: http.HandlerFunc(
 		func(http.ResponseWriter, *http.Request) {})}}
 	s.Start()
 	defer s.Close()
+
 	for deadline := time.Now().Add(patience); !first.Healthy(); pool.Check(t.Context(), []*upstream.Group{g}) {
 		if time.Now().After(deadline) {
-			t.Fatal("it is still left out")
+			t.Fatal("timed out waiting for a health check to mark the upstream healthy")
 		}
 	}
 }

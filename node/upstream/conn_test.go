@@ -9,7 +9,7 @@ import (
 	"testing"
 )
 
-// watchedContext calls a function when somebody begins to wait for its end.
+// watchedContext calls watched whenever Done is called.
 type watchedContext struct {
 	context.Context
 	watched func()
@@ -20,12 +20,13 @@ func (c watchedContext) Done() <-chan struct{} {
 	return c.Context.Done()
 }
 
-// A connection follows the context of a request only after some milliseconds. These responses stall until then.
-func TestAResponseThatStallsFollowsItsContext(t *testing.T) {
-	overEachWire(t, testAResponseThatStallsFollowsItsContext)
+// A connection starts to watch a request's context only after a few milliseconds. These responses stall
+// until it does.
+func TestStalledResponseHonorsRequestContext(t *testing.T) {
+	overEachWire(t, testStalledResponseHonorsRequestContext)
 }
 
-func testAResponseThatStallsFollowsItsContext(t *testing.T, w wire) {
+func testStalledResponseHonorsRequestContext(t *testing.T, w wire) {
 	resume := make(chan struct{}, 1)
 	s := w.start(func(w http.ResponseWriter, r *http.Request) {
 		if r.URL.Path == "/body" {
@@ -41,6 +42,7 @@ func testAResponseThatStallsFollowsItsContext(t *testing.T, w wire) {
 		fmt.Fprint(w, r.RemoteAddr)
 	})
 	defer s.Close()
+
 	g := w.group(t, s.URL)
 	get := func(ctx context.Context, path string) (string, error) {
 		r, err := http.NewRequestWithContext(ctx, http.MethodGet, s.URL+path, nil)
@@ -56,23 +58,25 @@ func testAResponseThatStallsFollowsItsContext(t *testing.T, w wire) {
 		body, err := io.ReadAll(res.Body)
 		return string(body), err
 	}
+
 	for path, begin := range map[string]string{"/head": "", "/body": "first "} {
 		connection, err := get(t.Context(), "/")
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		ctx, cancel := context.WithCancel(t.Context())
 		got, err := get(watchedContext{ctx, sync.OnceFunc(func() { resume <- struct{}{} })}, path)
 		if cancel(); err != nil || got != begin+connection {
-			t.Errorf("%s goes on: %q, %v; want %q", path, got, err, begin+connection)
+			t.Errorf("%s resumed after the stall: body %q, error %v; want %q", path, got, err, begin+connection)
 		}
 		if got, err := get(t.Context(), "/"); err != nil || got != connection {
-			t.Errorf("after %s: connection %q, %v; want %q", path, got, err, connection)
+			t.Errorf("request after %s: connection %q, error %v; want the same connection %q", path, got, err, connection)
 		}
 
 		ctx, cancel = context.WithCancel(t.Context())
 		if got, err := get(watchedContext{ctx, cancel}, path); err == nil {
-			t.Errorf("%s has ended with its context, but without an error: %q", path, got)
+			t.Errorf("%s with a canceled context returned %q, want an error", path, got)
 		}
 	}
 }

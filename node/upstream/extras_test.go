@@ -16,7 +16,7 @@ import (
 type eagerFleet struct {
 	*fleet
 	room   atomic.Int64           // how many more connections the proxies accept
-	retire atomic.Pointer[func()] // of the newest connection
+	retire atomic.Pointer[func()] // retires the newest connection
 }
 
 func newEagerFleet(f *fleet, room int64) *eagerFleet {
@@ -53,11 +53,12 @@ type relayedConn struct {
 
 func (c relayedConn) OnRetire(retire func()) { c.fleet.retire.Store(&retire) }
 
-// openTunnel asks the group's first proxy, and then waits for the extra connections.
+// openTunnel opens a tunnel through the group's first proxy, and then lets time pass for the extra
+// connections.
 func (f *fleet) openTunnel(g *upstream.Group) (by string, took time.Duration) {
 	f.t.Helper()
 	r, _ := http.NewRequestWithContext(f.t.Context(), http.MethodGet, "/", nil)
-	kinds["a tunnel"](r)
+	requestKinds["a tunnel"](r)
 
 	began := time.Now()
 	res, u, err := g.Do(r, g.Upstreams()[0])
@@ -81,11 +82,11 @@ func TestExtraConnectionsToAProxy(t *testing.T) {
 
 		f.setVanished(true, both[0])
 		if by, took := f.openTunnel(g); by != "node://p1" || took > 3*time.Second {
-			t.Errorf("first tunnel: by %s, after %s", by, took)
+			t.Errorf("first tunnel: served by %s after %s, want node://p1 within 3s", by, took)
 		}
 
 		if by, took := f.openTunnel(g); by != "node://p1" || took > 400*time.Millisecond {
-			t.Errorf("by %s, after %s", by, took)
+			t.Errorf("second tunnel: served by %s after %s, want node://p1 within 400ms", by, took)
 		}
 	})
 
@@ -94,7 +95,7 @@ func TestExtraConnectionsToAProxy(t *testing.T) {
 		g := f.route("app", false, f.region("us", proxies("p", 1, false)...))
 		f.openTunnel(g)
 		if _, took := f.openTunnel(g); took != 0 {
-			t.Errorf("a tunnel waited %s for a connection", took)
+			t.Errorf("a tunnel waited %s for a connection, want an extra connection to be ready", took)
 		}
 
 		(*eager.retire.Load())()
@@ -109,7 +110,7 @@ func TestExtraConnectionsToAProxy(t *testing.T) {
 		f.openTunnel(g)
 
 		if u := g.Upstreams()[0]; !u.Healthy() {
-			t.Error(u.Failure().Err)
+			t.Errorf("the proxy is unhealthy with %v after it refused extra connections, want it healthy", u.Failure().Err)
 		}
 	})
 }

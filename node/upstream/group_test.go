@@ -19,7 +19,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
-// patience is how long a test waits for what must come.
+// patience is the timeout for events that must happen.
 const patience = 2 * time.Minute
 
 func newPool(t *testing.T) *upstream.Pool {
@@ -33,7 +33,7 @@ func member(url, region string) upstream.Member {
 	return upstream.Member{Region: region, Config: upstream.Config{URL: url, Connect: patience, Answer: patience}}
 }
 
-// serve starts an application that answers with its name and the request's body.
+// serve starts an application that responds with its name and the request's body.
 func serve(t *testing.T, name string) string {
 	t.Helper()
 	s := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -44,14 +44,15 @@ func serve(t *testing.T, name string) string {
 	return s.URL
 }
 
-// closed returns an address that refuses connections until open is called.
-func closed(t *testing.T) (url string, open func() net.Listener) {
+// closedPort returns the URL of a port that refuses connections until open is called.
+func closedPort(t *testing.T) (url string, open func() net.Listener) {
 	t.Helper()
 	fd, err := syscall.Socket(syscall.AF_INET, syscall.SOCK_STREAM, 0)
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { syscall.Close(fd) })
+
 	if err := syscall.Bind(fd, &syscall.SockaddrInet4{Addr: [4]byte{127, 0, 0, 1}}); err != nil {
 		t.Fatal(err)
 	}
@@ -59,14 +60,17 @@ func closed(t *testing.T) (url string, open func() net.Listener) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	return fmt.Sprintf("http://127.0.0.1:%d", at.(*syscall.SockaddrInet4).Port), func() net.Listener {
 		if err := syscall.Listen(fd, 100); err != nil {
 			t.Fatal(err)
 		}
+
 		copied, err := syscall.Dup(fd)
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		f := os.NewFile(uintptr(copied), "listener")
 		defer f.Close()
 		l, err := net.FileListener(f)
@@ -77,18 +81,20 @@ func closed(t *testing.T) (url string, open func() net.Listener) {
 	}
 }
 
-// send sends a request to the upstream that the group picks, and returns the answer's body.
+// send sends a request to the upstream that the group picks, and returns the response body.
 func send(t *testing.T, g *upstream.Group, method, body string) (string, *upstream.Upstream, error) {
 	t.Helper()
 	var reader io.Reader
 	if body != "" {
 		reader = strings.NewReader(body)
 	}
+
 	r, err := http.NewRequestWithContext(t.Context(), method, "http://example.com/", reader)
 	if err != nil {
 		t.Fatal(err)
 	}
-	r.GetBody = nil // a client's body comes once
+	r.GetBody = nil // a client's body can be read only once
+
 	res, u, err := g.Do(r, g.Pick())
 	if err != nil {
 		return "", u, err
@@ -99,14 +105,15 @@ func send(t *testing.T, g *upstream.Group, method, body string) (string, *upstre
 	return string(got), u, err
 }
 
-func TestRequestsFindAnUpstreamThatCanBeReached(t *testing.T) {
+func TestRequestsFailOverToReachableUpstreamByRegion(t *testing.T) {
 	t.Parallel()
 	type members []upstream.Member
 	a, b := serve(t, "a"), serve(t, "b")
-	dead, _ := closed(t)
+	dead, _ := closedPort(t)
+
 	for name, tc := range map[string]struct {
 		members
-		want string // empty: any
+		want string // the name of the application that must respond
 	}{
 		"one of two is down":                 {members{member(dead, ""), member(a, "")}, "a"},
 		"the own region first":               {members{member(b, "us"), member(b, ""), member(a, "eu")}, "a"},
@@ -120,60 +127,66 @@ func TestRequestsFindAnUpstreamThatCanBeReached(t *testing.T) {
 			for i := range 20 {
 				body := fmt.Sprint("body ", i)
 				if got, _, err := send(t, g, http.MethodPost, body); err != nil || got != tc.want+" "+body {
-					t.Fatalf("request %d: %q %v", i, got, err)
+					t.Fatalf("request %d: response %q, error %v; want it served by %s", i, got, err, tc.want)
 				}
 			}
 		})
 	}
 }
 
-func TestNoUpstreamCanBeReached(t *testing.T) {
+func TestErrorNamesEveryUnreachableUpstream(t *testing.T) {
 	t.Parallel()
-	one, _ := closed(t)
-	two, _ := closed(t)
+	one, _ := closedPort(t)
+	two, _ := closedPort(t)
 	g := newPool(t).Group("eu", []upstream.Member{member(one, ""), member(two, "us")})
-	for range 3 { // also when both are left out
+
+	for range 3 { // also after both have been marked unhealthy
 		_, _, err := send(t, g, http.MethodGet, "")
 		if err == nil || !errors.As(err, new(*upstream.DialError)) || !strings.Contains(err.Error(), one+": ") ||
 			!strings.Contains(err.Error(), two+": ") {
-			t.Errorf("%v", err)
+			t.Errorf("got error %v, want a DialError that names both upstreams", err)
 		}
 	}
 }
 
-// An upstream that is down gets no requests, until one shows that it is back.
-func TestAnUpstreamComesBack(t *testing.T) {
+// An upstream that is down gets no requests, until a request shows that it has recovered.
+func TestFailedUpstreamIsUsedAgainAfterRecovery(t *testing.T) {
 	t.Parallel()
-	down, open := closed(t)
+	down, open := closedPort(t)
 	g := newPool(t).Group("eu", []upstream.Member{member(down, ""), member(serve(t, "other"), "")})
 	first := g.Upstreams()[0]
+
 	for first.Healthy() {
 		if _, _, err := send(t, g, http.MethodGet, ""); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	for range 100 {
 		if g.Pick() == first {
-			t.Fatal("it is picked although it is down")
+			t.Fatal("Pick returned the upstream that is down")
 		}
 	}
+
 	s := &httptest.Server{Listener: open(), Config: &http.Server{Handler: http.NotFoundHandler()}}
 	s.Start()
 	defer s.Close()
+
 	for deadline := time.Now().Add(patience); !first.Healthy(); {
 		if _, _, err := send(t, g, http.MethodGet, ""); err != nil {
 			t.Fatal(err)
 		}
 		if time.Now().After(deadline) {
-			t.Fatal("it never comes back")
+			t.Fatal("timed out waiting for the recovered upstream to become healthy")
 		}
 	}
 }
 
-// An application that ends without an answer may have done what the request asked for.
-func TestOnlySafeRequestsAreRepeated(t *testing.T) {
+// An application that closes the connection without a response may already have processed the request.
+func TestOnlySafeRequestsAreRetried(t *testing.T) {
 	t.Parallel()
 	good := serve(t, "good")
+
 	for name, tc := range map[string]struct {
 		method, body string
 		want         bool
@@ -189,20 +202,23 @@ func TestOnlySafeRequestsAreRepeated(t *testing.T) {
 				panic(http.ErrAbortHandler)
 			}))
 			defer bad.Close()
+
 			g := newPool(t).Group("eu", []upstream.Member{member(bad.URL, "eu"), member(good, "")})
 			got, _, err := send(t, g, tc.method, tc.body)
 			if (err == nil && got == "good ") != tc.want || len(asked) != 1 {
-				t.Errorf("%q, asked %d times: %v", got, len(asked), err)
+				t.Errorf("response %q, %d requests to the failing upstream, error %v; want 1 request, and a retry elsewhere: %v",
+					got, len(asked), err, tc.want)
 			}
 		})
 	}
 }
 
-// An upstream that answers nobody is dead, and a request that can be repeated goes to another one. One that
-// answers others is slow: to repeat the request would double its work.
-func TestARequestWithoutAnAnswerInTime(t *testing.T) {
+// If an upstream responds to no request, it is dead, and a safe request is retried elsewhere. If it
+// responds to other requests, it is only slow, and a retry would double the work.
+func TestTimedOutRequestIsRetriedOnlyIfUpstreamIsDead(t *testing.T) {
 	t.Parallel()
 	good := serve(t, "good")
+
 	for name, tc := range map[string]struct {
 		method      string
 		othersAsked bool
@@ -228,20 +244,22 @@ func TestARequestWithoutAnAnswerInTime(t *testing.T) {
 				<-r.Context().Done()
 			}))
 			defer bad.Close()
+
 			m, other := member(bad.URL, "eu"), member(good, "")
-			// An answer may take longer than all attempts to connect together.
+			// The response timeout may be longer than all connection attempts together.
 			m.Answer, m.Connect, other.Connect = time.Second, 450*time.Millisecond, 450*time.Millisecond
 			g = newPool(t).Group("eu", []upstream.Member{m, other})
+
 			got, _, err := send(t, g, tc.method, "")
 			if (err == nil && got == "good ") != tc.want {
-				t.Errorf("%q %v", got, err)
+				t.Errorf("response %q, error %v; want a retry at the other upstream: %v", got, err, tc.want)
 			}
 		})
 	}
 }
 
-// A request that makes an application crash must not reach all its instances.
-func TestARequestDoesNotReachAllUpstreamsThatBreakItOff(t *testing.T) {
+// A request that crashes an application must not reach all of its instances.
+func TestAbortedRequestReachesAtMostThreeUpstreams(t *testing.T) {
 	t.Parallel()
 	var asked atomic.Int32
 	var members []upstream.Member
@@ -253,33 +271,36 @@ func TestARequestDoesNotReachAllUpstreamsThatBreakItOff(t *testing.T) {
 		defer bad.Close()
 		members = append(members, member(bad.URL, ""))
 	}
+
 	if _, _, err := send(t, newPool(t).Group("", members), http.MethodGet, ""); err == nil || asked.Load() != 3 {
-		t.Errorf("%d upstreams got it: %v", asked.Load(), err)
+		t.Errorf("%d upstreams got the request, error %v; want 3 and an error", asked.Load(), err)
 	}
 }
 
-func TestAnUpstreamThatNeverAnswersIsLeftOut(t *testing.T) {
+func TestUpstreamIsEjectedAfterThreeAbortedRequests(t *testing.T) {
 	t.Parallel()
 	bad := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {
 		panic(http.ErrAbortHandler)
 	}))
 	defer bad.Close()
 	g := newPool(t).Group("eu", []upstream.Member{member(bad.URL, "eu"), member(serve(t, "good"), "")})
+
 	for i := range 3 {
 		if !g.Upstreams()[0].Healthy() {
-			t.Errorf("it is left out after %d requests", i)
+			t.Errorf("the upstream was ejected after %d failed requests, want 3", i)
 		}
 		if _, _, err := send(t, g, http.MethodPost, "x"); err == nil {
-			t.Error("it answered")
+			t.Error("the request to the failing upstream succeeded, want an error")
 		}
 	}
+
 	if got, _, err := send(t, g, http.MethodPost, "x"); got != "good x" {
-		t.Errorf("%q %v", got, err)
+		t.Errorf("response after the ejection = %q, error %v; want \"good x\"", got, err)
 	}
 }
 
-// A client that leaves says nothing about the upstream.
-func TestAClientThatLeavesIsNotTheUpstreamsFault(t *testing.T) {
+// A client that disconnects says nothing about the upstream's health.
+func TestCanceledRequestsDoNotEjectUpstream(t *testing.T) {
 	t.Parallel()
 	began := make(chan struct{}, 10)
 	slow := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
@@ -288,6 +309,7 @@ func TestAClientThatLeavesIsNotTheUpstreamsFault(t *testing.T) {
 	}))
 	defer slow.Close()
 	g := newPool(t).Group("eu", []upstream.Member{member(slow.URL, "")})
+
 	for range 5 {
 		ctx, cancel := context.WithCancel(t.Context())
 		r, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://example.com/", nil)
@@ -296,18 +318,20 @@ func TestAClientThatLeavesIsNotTheUpstreamsFault(t *testing.T) {
 		}
 		go func() { <-began; cancel() }()
 		if _, _, err := g.Do(r, g.Pick()); !errors.Is(err, context.Canceled) {
-			t.Error(err)
+			t.Errorf("Do: got error %v, want context.Canceled", err)
 		}
 	}
+
 	if !g.Upstreams()[0].Healthy() {
-		t.Error("the upstream is left out")
+		t.Error("the upstream was ejected after canceled requests, want it healthy")
 	}
 }
 
-func TestTheLessLoadedUpstreamIsPicked(t *testing.T) {
+func TestLessLoadedUpstreamIsPicked(t *testing.T) {
 	t.Parallel()
 	a, b := serve(t, "a"), serve(t, "b")
 	g := newPool(t).Group("eu", []upstream.Member{member(a, ""), member(b, "")})
+
 	r, err := http.NewRequestWithContext(t.Context(), http.MethodGet, "http://example.com/", nil)
 	if err != nil {
 		t.Fatal(err)
@@ -317,54 +341,60 @@ func TestTheLessLoadedUpstreamIsPicked(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer res.Body.Close()
+
 	for range 50 {
 		if g.Pick() == busy {
-			t.Fatal("the busy one was picked")
+			t.Fatal("Pick returned the busy upstream, want the idle one")
 		}
 	}
+
 	busy.Done()
 	for range 1000 {
 		if g.Pick() == busy {
 			return
 		}
 	}
-	t.Error("it is never picked again")
+	t.Error("the upstream was never picked again after its request finished")
 }
 
-func TestWeights(t *testing.T) {
+func TestPickFollowsWeights(t *testing.T) {
 	t.Parallel()
 	heavy, light := member("http://127.0.0.1:1", ""), member("http://127.0.0.1:2", "")
 	heavy.Weight = 9
 	g := newPool(t).Group("eu", []upstream.Member{heavy, light})
+
 	count := 0
 	for range 10000 {
 		if g.Pick() == g.Upstreams()[0] {
 			count++
 		}
 	}
+
 	if count < 8700 || count > 9300 {
-		t.Errorf("%d of 10000, not about 9000", count)
+		t.Errorf("the upstream with weight 9 was picked %d of 10000 times, want 8700 to 9300", count)
 	}
 }
 
-func TestATCPConnectionFindsAnUpstreamThatCanBeReached(t *testing.T) {
+func TestDialFailsOverToReachableUpstream(t *testing.T) {
 	t.Parallel()
 	tcp := func(url string) string { return "tcp" + strings.TrimPrefix(url, "http") }
-	dead, _ := closed(t)
+	dead, _ := closedPort(t)
 	g := newPool(t).Group("eu", []upstream.Member{member(tcp(dead), "eu"), member(tcp(serve(t, "a")), "")})
+
 	for range 3 {
 		c, u, err := g.Dial(t.Context(), g.Pick())
 		if err != nil || u != g.Upstreams()[1] {
-			t.Fatalf("%v", err)
+			t.Fatalf("Dial: got error %v, want a connection to the second upstream", err)
 		}
 		c.Close()
 		u.Done()
 	}
 	if g.Upstreams()[0].Healthy() {
-		t.Error("the dead one is not left out")
+		t.Error("the unreachable upstream is still healthy, want it ejected")
 	}
+
 	g = newPool(t).Group("eu", []upstream.Member{member(tcp(dead), "")})
 	if _, _, err := g.Dial(t.Context(), g.Pick()); !errors.As(err, new(*upstream.DialError)) {
-		t.Errorf("%v", err)
+		t.Errorf("Dial with only an unreachable upstream: got error %v, want a DialError", err)
 	}
 }

@@ -14,7 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
-// startDNS returns a name server and a pool that asks it.
+// startDNS starts a DNS server, and returns it with a pool that uses it.
 func startDNS(t *testing.T) (*dns.Server, *upstream.Pool) {
 	t.Helper()
 	s, err := dns.Listen(t.Context())
@@ -28,8 +28,8 @@ func startDNS(t *testing.T) (*dns.Server, *upstream.Pool) {
 	return s, p
 }
 
-// instances starts an application that listens on one port of several addresses, and answers with the
-// address.
+// instances starts one application instance on each address, all on the same port. Each instance responds
+// with its address.
 func instances(t *testing.T, kind string, addresses ...string) (port string, all []*httptest.Server) {
 	t.Helper()
 	loopback.Require(t, addresses...)
@@ -41,18 +41,20 @@ func instances(t *testing.T, kind string, addresses ...string) (port string, all
 			if attempt > 50 {
 				t.Fatal(err)
 			}
-			for _, s := range all { // another process has the port there
+			for _, s := range all { // another process uses this port on this address, so start over
 				s.Close()
 			}
 			port, all = "0", nil
 			continue
 		}
+
 		_, port, _ = net.SplitHostPort(l.Addr().String())
 		s := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 			fmt.Fprint(w, address)
 		}))
 		s.Listener.Close()
 		s.Listener = l
+
 		switch kind {
 		case "https":
 			s.EnableHTTP2 = true
@@ -70,9 +72,9 @@ func instances(t *testing.T, kind string, addresses ...string) (port string, all
 	return port, all
 }
 
-// A name may get other addresses at any time. Steady traffic must not keep requests at the old ones, and all
-// that it has get requests, also over HTTP/2.
-func TestAllAddressesOfANameGetRequests(t *testing.T) {
+// A name's addresses may change at any time. Steady traffic must not keep requests on the old addresses,
+// and every current address must get requests, also over HTTP/2.
+func TestRequestsAreSpreadOverCurrentAddressesOfName(t *testing.T) {
 	t.Parallel()
 	for _, kind := range []string{"http", "https", "h2c"} {
 		t.Run(kind, func(t *testing.T) {
@@ -84,47 +86,53 @@ func TestAllAddressesOfANameGetRequests(t *testing.T) {
 				m.CA = caOf(all[0])
 			}
 			g := pool.Group("", []upstream.Member{m})
-			see := func(what string, want ...string) {
+
+			wantServedBy := func(what string, want ...string) {
 				t.Helper()
 				got := map[string]int{}
 				for range 100 {
 					answer, _, err := send(t, g, http.MethodGet, "")
 					if err != nil {
-						t.Fatalf("%s: %v", what, err)
+						t.Fatalf("%s: request failed: %v", what, err)
 					}
 					got[answer]++
 				}
 				for _, address := range want {
 					if got[address] < 10 {
-						t.Errorf("%s: %v", what, got)
+						t.Errorf("%s: requests by address = %v, want at least 10 for %s", what, got, address)
 					}
 				}
 				if len(got) != len(want) {
-					t.Errorf("%s: %v, want only %v", what, got, want)
+					t.Errorf("%s: requests by address = %v, want only %v", what, got, want)
 				}
 			}
+
 			dns.Set("127.0.0.1", "127.0.0.2")
-			see("two addresses", "127.0.0.1", "127.0.0.2")
+			wantServedBy("two addresses", "127.0.0.1", "127.0.0.2")
+
 			dns.Set("127.0.0.2", "127.0.0.3")
 			pool.Check(t.Context(), []*upstream.Group{g})
-			see("one is new", "127.0.0.2", "127.0.0.3")
+			wantServedBy("one is new", "127.0.0.2", "127.0.0.3")
+
 			dns.Fail()
 			pool.Check(t.Context(), []*upstream.Group{g})
-			see("DNS fails", "127.0.0.2", "127.0.0.3")
+			wantServedBy("DNS fails", "127.0.0.2", "127.0.0.3")
+
 			all[1].Close()
-			see("one address refuses", "127.0.0.3")
+			wantServedBy("one address refuses", "127.0.0.3")
 			if !g.Upstreams()[0].Healthy() {
-				t.Error("the name is left out, although one address answers")
+				t.Error("the upstream was ejected although one of its addresses responds")
 			}
+
 			all[2].Close()
 			dns.Set("127.0.0.1")
-			see("all have moved, and nobody has looked it up", "127.0.0.1")
+			wantServedBy("all have moved, and nobody has looked it up", "127.0.0.1")
 		})
 	}
 }
 
-// Many applications listen only on IPv4, although their host has an IPv6 address, too.
-func TestANameWithTwoKindsOfAddresses(t *testing.T) {
+// Many applications listen only on IPv4, although their host also has an IPv6 address.
+func TestUnreachableIPv6AddressOfNameIsSkipped(t *testing.T) {
 	t.Parallel()
 	dns, pool := startDNS(t)
 	dns.Set("::1", "127.0.0.1")
@@ -132,31 +140,32 @@ func TestANameWithTwoKindsOfAddresses(t *testing.T) {
 	g := pool.Group("", []upstream.Member{member("http://app.example.com:"+port, "")})
 	for range 20 {
 		if got, _, err := send(t, g, http.MethodPost, "x"); got != "127.0.0.1" {
-			t.Fatalf("%q %v", got, err)
+			t.Fatalf("response = %q, error %v; want it from 127.0.0.1", got, err)
 		}
 		if !g.Pick().Healthy() {
-			t.Fatal("an address on which nobody listens is used")
+			t.Fatal("Pick returned an unhealthy address, want the IPv4 address")
 		}
 	}
 }
 
-// A name that nobody uses is not looked up, and one that is not known fails like an upstream that is down.
+// An unused name is not resolved. A name that does not exist fails like an upstream that is down.
 func TestNamesAreLookedUpOnlyForRequests(t *testing.T) {
 	t.Parallel()
 	dns, pool := startDNS(t)
 	g := pool.Group("", []upstream.Member{member("http://app.example.com", "")})
 	pool.Check(t.Context(), []*upstream.Group{g})
 	if n := dns.Asked(); n != 0 {
-		t.Errorf("%d lookups without a request", n)
+		t.Errorf("DNS lookups without a request = %d, want 0", n)
 	}
+
 	dns.Set()
 	_, _, err := send(t, g, http.MethodGet, "")
 	if f := g.Upstreams()[0].Failure(); err == nil || f.Err == nil || !strings.Contains(f.Err.Error(), "no such host") {
-		t.Errorf("%v; %v", err, f.Err)
+		t.Errorf("request error %v, upstream failure %v; want an error and \"no such host\"", err, f.Err)
 	}
 }
 
-// Another node finds the same address of a name by its ID.
+// Given the ID of one address of a name, another node finds the same address.
 func TestNodesAgreeOnTheIDOfAnAddress(t *testing.T) {
 	t.Parallel()
 	dns, one := startDNS(t)
@@ -166,42 +175,47 @@ func TestNodesAgreeOnTheIDOfAnAddress(t *testing.T) {
 	other.Resolver = one.Resolver
 	members := []upstream.Member{member("http://app.example.com:"+port, "eu")}
 	groups := []*upstream.Group{one.Group("eu", members), other.Group("us", members)}
+
 	for range 10 {
 		want, u, err := send(t, groups[0], http.MethodGet, "")
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		r, err := http.NewRequestWithContext(t.Context(), http.MethodGet, "http://example.com/", nil)
 		if err != nil {
 			t.Fatal(err)
 		}
 		found := groups[1].Find(t.Context(), groups[0].ID(u))
 		if found == nil {
-			t.Fatalf("the other node does not find %s", want)
+			t.Fatalf("the other node did not find the address %s by its ID", want)
 		}
+
 		res, found, err := groups[1].Do(r, found)
-		if got := see(res, err); got.Body != want {
-			t.Errorf("%q, not %q", got.Body, want)
+		if got := readOutcome(res, err); got.Body != want {
+			t.Errorf("the other node reached %q, want the same address %q", got.Body, want)
 		}
 		found.Done()
 	}
 }
 
-func TestFollowStaysWithAName(t *testing.T) {
+func TestFollowPicksSameNewAddressOfSameName(t *testing.T) {
 	t.Parallel()
 	dns, pool := startDNS(t)
 	dns.Set("127.0.0.1")
 	port, _ := instances(t, "http", "127.0.0.1", "127.0.0.2", "127.0.0.3")
-	groupOf := func(host string) *upstream.Group { // as a node that has not looked the name up yet
+	groupOf := func(host string) *upstream.Group { // like a node that has not resolved the name yet
 		p := newPool(t)
 		p.Resolver = pool.Resolver
 		return p.Group("eu", []upstream.Member{member("http://"+host+":"+port, "eu")})
 	}
+
 	first := groupOf("app.example.com")
 	_, u, err := send(t, first, http.MethodGet, "")
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	id, chosen := first.ID(u), map[string]bool{}
 	for _, answer := range [][]string{{"127.0.0.2", "127.0.0.3"}, {"127.0.0.3", "127.0.0.2"}} {
 		dns.Set(answer...)
@@ -209,13 +223,15 @@ func TestFollowStaysWithAName(t *testing.T) {
 		chosen[g.ID(g.Follow(t.Context(), id))] = true
 	}
 	if len(chosen) != 1 || chosen[""] || chosen[id] {
-		t.Errorf("after %s, nodes choose %v", id, chosen)
+		t.Errorf("after %s disappeared, nodes chose %v; want the same new address on all", id, chosen)
 	}
+
 	if groupOf("other.example.com").Follow(t.Context(), id) != nil {
-		t.Error("it follows to another name")
+		t.Error("Follow returned an address of another name, want nil")
 	}
+
 	dns.Set("127.0.0.3", "127.0.0.2", "127.0.0.1")
 	if g := groupOf("app.example.com"); g.ID(g.Follow(t.Context(), id)) != id {
-		t.Error("it leaves an address that the name still has")
+		t.Error("Follow moved away from an address that the name still has")
 	}
 }

@@ -12,7 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
-// outages holds the responses that say nothing about whether a name exists.
+// outages holds the DNS responses that do not reveal whether a name exists.
 var outages = map[string]dnsmessage.Header{
 	"SERVFAIL":                   {RCode: dnsmessage.RCodeServerFailure, RecursionAvailable: true},
 	"REFUSED":                    {RCode: dnsmessage.RCodeRefused, RecursionAvailable: true},
@@ -165,7 +165,8 @@ func TestServFailDropsOnlyStoppedReplica(t *testing.T) {
 		app.wantReached("while one replica keeps running", true)
 	}
 	if got := app.group.Upstreams()[0].Addresses(t.Context()); len(got) != 1 || replica.requests.Load() != 0 {
-		t.Errorf("addresses = %v, and the stopped replica's address got %d requests", got, replica.requests.Load())
+		t.Errorf("addresses = %v, and the stopped replica's address got %d requests; want 1 address and no requests",
+			got, replica.requests.Load())
 	}
 }
 

@@ -17,9 +17,9 @@ import (
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
-// speak starts an application that answers the first request of each connection with the given bytes, and
-// later ones with its usual answer. It returns how many connections were made.
-func (w wire) speak(t *testing.T, first string, thenClose bool) (url string, connections *atomic.Int32) {
+// startRawServer starts an application that responds to the first request on each connection with the bytes
+// in first, and to later requests with a normal response. It returns its URL and a count of connections.
+func (w wire) startRawServer(t *testing.T, first string, thenClose bool) (url string, connections *atomic.Int32) {
 	t.Helper()
 	return w.accept(t, func(raw net.Conn) {
 		c := w.secure(raw)
@@ -38,16 +38,16 @@ func (w wire) speak(t *testing.T, first string, thenClose bool) (url string, con
 	})
 }
 
-// outcome is what a client sees of an answer.
+// outcome is a response as a client sees it.
 type outcome struct {
 	Status  int
 	Body    string
 	Header  http.Header
 	Trailer http.Header
-	Failed  bool // to answer, or to send the whole body
+	Failed  bool // there was no response, or its body was incomplete
 }
 
-func see(res *http.Response, err error) outcome {
+func readOutcome(res *http.Response, err error) outcome {
 	if err != nil {
 		return outcome{Failed: true}
 	}
@@ -56,15 +56,16 @@ func see(res *http.Response, err error) outcome {
 	return outcome{res.StatusCode, string(body), res.Header, res.Trailer, err != nil}
 }
 
-// Whatever an application says, we understand it as http.Transport does, or refuse it like it. What is too
-// much never becomes the answer to the next request, which may be another user's.
-func TestAnswersAreReadAsStrictlyAsByNetHTTP(t *testing.T) {
-	overEachWire(t, testAnswersAreReadAsStrictlyAsByNetHTTP)
+// The pool must parse or reject each response as http.Transport does. Surplus bytes must never become the
+// response to the next request, which may be another user's.
+func TestResponsesAreParsedAsStrictlyAsByNetHTTP(t *testing.T) {
+	overEachWire(t, testResponsesAreParsedAsStrictlyAsByNetHTTP)
 }
 
-func testAnswersAreReadAsStrictlyAsByNetHTTP(t *testing.T, w wire) {
+func testResponsesAreParsedAsStrictlyAsByNetHTTP(t *testing.T, w wire) {
 	const ok = "HTTP/1.1 200 OK\r\n"
 	evil := ok + "Content-Length: 4\r\n\r\nevil"
+
 	for name, tc := range map[string]struct {
 		answer string
 		closes bool
@@ -101,43 +102,46 @@ func testAnswersAreReadAsStrictlyAsByNetHTTP(t *testing.T, w wire) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			if tc.method == "" {
-				tc.method = http.MethodPost // never repeated
+				tc.method = http.MethodPost // a POST is never retried
 			}
-			url, _ := w.speak(t, tc.answer, tc.closes)
+
+			url, _ := w.startRawServer(t, tc.answer, tc.closes)
 			g := w.group(t, url)
 			theirs := &http.Transport{MaxResponseHeaderBytes: 256 << 10, DisableCompression: true, TLSClientConfig: w.client}
 			defer theirs.CloseIdleConnections()
+
 			var got, want [2]outcome
 			for i := range got {
 				r, err := http.NewRequestWithContext(t.Context(), tc.method, url, nil)
 				if err != nil {
 					t.Fatal(err)
 				}
-				want[i] = see(theirs.RoundTrip(r.Clone(t.Context())))
+				want[i] = readOutcome(theirs.RoundTrip(r.Clone(t.Context())))
 				res, u, err := g.Do(r, g.Pick())
-				got[i] = see(res, err)
+				got[i] = readOutcome(res, err)
 				if err == nil {
 					u.Done()
 				}
 			}
+
 			if diff := cmp.Diff(want[0], got[0]); diff != "" {
-				t.Errorf("first answer (-http.Transport +ours):\n%s", diff)
+				t.Errorf("first response differs (-http.Transport +ours):\n%s", diff)
 			}
-			// The next one is for somebody else. It may come over the same connection or a new one.
+			// The second request may be another user's. It may use the same connection or a new one.
 			if strings.Contains(got[1].Body, "evil") {
-				t.Errorf("the second answer is %+v", got[1])
+				t.Errorf("second response = %+v, want none of the first response's surplus bytes", got[1])
 			}
 		})
 	}
 }
 
-func TestConnectionsAreUsedAgain(t *testing.T) { overEachWire(t, testConnectionsAreUsedAgain) }
+func TestConnectionsAreReused(t *testing.T) { overEachWire(t, testConnectionsAreReused) }
 
-func testConnectionsAreUsedAgain(t *testing.T, w wire) {
+func testConnectionsAreReused(t *testing.T, w wire) {
 	const answer = "HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nfirst"
 	for name, tc := range map[string]struct {
 		closes bool
-		read   int // bytes of each answer
+		read   int // how many bytes of each response the client reads
 		want   int32
 	}{
 		"each answer is read": {read: 5, want: 1}, "answers are not read": {read: 1, want: 10},
@@ -145,16 +149,18 @@ func testConnectionsAreUsedAgain(t *testing.T, w wire) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			url, connections := w.speak(t, answer, tc.closes)
+			url, connections := w.startRawServer(t, answer, tc.closes)
 			g := w.group(t, url)
+
 			for i := range 10 {
 				r, err := http.NewRequestWithContext(t.Context(), http.MethodPost, url, strings.NewReader(fmt.Sprint(i)))
-				if tc.closes { // at any moment, also while the next request is on its way
+				if tc.closes { // the connection may close at any moment, even with the next request in flight, so use a GET
 					r, err = http.NewRequestWithContext(t.Context(), http.MethodGet, url, nil)
 				}
 				if err != nil {
 					t.Fatal(err)
 				}
+
 				res, u, err := g.Do(r, g.Pick())
 				if err != nil {
 					t.Fatalf("request %d: %v", i, err)
@@ -168,27 +174,28 @@ func testConnectionsAreUsedAgain(t *testing.T, w wire) {
 				res.Body.Close()
 				u.Done()
 			}
+
 			if got := connections.Load(); got != tc.want {
-				t.Errorf("%d connections, want %d", got, tc.want)
+				t.Errorf("connections = %d, want %d", got, tc.want)
 			}
 		})
 	}
 }
 
-func TestAnAnswerMayNotTakeTooLong(t *testing.T) { overEachWire(t, testAnAnswerMayNotTakeTooLong) }
+func TestSlowResponseTimesOut(t *testing.T) { overEachWire(t, testSlowResponseTimesOut) }
 
-func testAnAnswerMayNotTakeTooLong(t *testing.T, w wire) {
-	url, _ := w.speak(t, "", false)
+func testSlowResponseTimesOut(t *testing.T, w wire) {
+	url, _ := w.startRawServer(t, "", false)
 	m := w.member(url)
 	m.Answer = 10 * time.Millisecond
 	g := newPool(t).Group("", []upstream.Member{m})
 	var timeout net.Error
 	if _, _, err := send(t, g, http.MethodGet, ""); !errors.As(err, &timeout) || !timeout.Timeout() {
-		t.Errorf("%v", err)
+		t.Errorf("request: got error %v, want a timeout", err)
 	}
 }
 
-// slowBody is the body of a client that sends it late.
+// slowBody is a request body that calls meanwhile before each read, to simulate a slow client.
 type slowBody struct {
 	io.Reader
 	meanwhile func()
@@ -199,29 +206,33 @@ func (b *slowBody) Read(p []byte) (int, error) {
 	return b.Reader.Read(p)
 }
 
-// A request with a body is not repeated, so that the user would see an error.
-func TestAConnectionThatClosesWhileTheClientSendsIsNotUsed(t *testing.T) {
-	overEachWire(t, testAConnectionThatClosesWhileTheClientSendsIsNotUsed)
+// A request with a body is not retried, so sending it on the closed connection would show the user an
+// error.
+func TestConnectionClosedDuringBodyReadIsNotUsed(t *testing.T) {
+	overEachWire(t, testConnectionClosedDuringBodyReadIsNotUsed)
 }
 
-func testAConnectionThatClosesWhileTheClientSendsIsNotUsed(t *testing.T, w wire) {
+func testConnectionClosedDuringBodyReadIsNotUsed(t *testing.T, w wire) {
 	s := w.start(func(w http.ResponseWriter, r *http.Request) {
 		_, _ = io.Copy(w, r.Body)
 	})
 	defer s.Close()
+
 	g := w.group(t, s.URL)
 	if _, _, err := send(t, g, http.MethodPost, "first"); err != nil {
 		t.Fatal(err)
 	}
+
 	r, err := http.NewRequestWithContext(t.Context(), http.MethodPost, s.URL,
 		&slowBody{strings.NewReader("second"), s.CloseClientConnections})
 	if err != nil {
 		t.Fatal(err)
 	}
 	r.ContentLength = 6
+
 	res, u, err := g.Do(r, g.Pick())
-	if got := see(res, err); got.Body != "second" {
-		t.Fatalf("%+v: %v", got, err)
+	if got := readOutcome(res, err); got.Body != "second" {
+		t.Fatalf("response = %+v, error %v; want the body \"second\"", got, err)
 	}
 	u.Done()
 }

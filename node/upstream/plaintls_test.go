@@ -32,7 +32,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
-// wire is how a test's application is reached: without TLS, or with one version of it.
+// wire describes the transport to a test application: plain TCP, or one version of TLS.
 type wire struct {
 	server *tls.Config // nil without TLS
 	client *tls.Config
@@ -115,7 +115,7 @@ func responseWith(body string) string {
 	return fmt.Sprintf("HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%s", len(body), body)
 }
 
-// holdingConn keeps what is written while hold is set, so that a test decides how TLS records are split.
+// holdingConn buffers writes while hold is set, so that a test can decide how TLS records are split.
 type holdingConn struct {
 	net.Conn
 	hold bool
@@ -135,8 +135,8 @@ func (c *holdingConn) send(n int) {
 	c.held = c.held[n:]
 }
 
-// misbehave echoes each request's body, and often follows the response with one that nobody asked for. It
-// reports on done when it has sent everything that it sends before the next request.
+// misbehave echoes each request's body, and often follows the response with an unsolicited one. It signals
+// done when it has sent everything that precedes the next request.
 func misbehave(w wire, c net.Conn, seed uint64, done chan<- struct{}) {
 	defer c.Close()
 	raw := &holdingConn{Conn: c}
@@ -199,7 +199,7 @@ func TestUnsolicitedBytesNeverBecomeAResponse(t *testing.T) {
 			}
 
 			res, u, err := g.Do(r, g.Pick())
-			if got := see(res, err); got.Failed || !strings.HasPrefix(got.Body, want) {
+			if got := readOutcome(res, err); got.Failed || !strings.HasPrefix(got.Body, want) {
 				t.Fatalf("request %d got %.40q, %v; want its own body", i, got.Body, err)
 			}
 			u.Done()
@@ -207,7 +207,7 @@ func TestUnsolicitedBytesNeverBecomeAResponse(t *testing.T) {
 		}
 
 		if n := connections.Load(); n < requests/2 || n > requests*9/10 {
-			t.Errorf("%d connections for %d requests, want a new one after each of about 80 %%", n, requests)
+			t.Errorf("%d connections for %d requests, want a new connection after about 80 %% of them", n, requests)
 		}
 	})
 }
@@ -277,14 +277,14 @@ func TestSessionTicketsAndKeyUpdatesKeepTheConnection(t *testing.T) {
 
 	for i := range 3 {
 		if got, _, err := send(t, g, http.MethodPost, fmt.Sprint(i)); err != nil || got != fmt.Sprint(i) {
-			t.Fatalf("request %d got %q, %v", i, got, err)
+			t.Fatalf("request %d: response %q, error %v; want its own body", i, got, err)
 		}
 		<-done
 		<-time.After(30 * time.Millisecond) // the request's short deadline passes
 	}
 
 	if n := connections.Load(); n != 1 {
-		t.Errorf("%d connections, want 1", n)
+		t.Errorf("connections = %d, want 1", n)
 	}
 }
 
@@ -308,7 +308,7 @@ func TestSlowlyReadRequestArrivesWhole(t *testing.T) {
 
 		res, _, err := g.Do(r, g.Pick())
 
-		if got := see(res, err); got.Body != fmt.Sprint(size) {
+		if got := readOutcome(res, err); got.Body != fmt.Sprint(size) {
 			t.Errorf("the application received a header of %q bytes, %v; want %d", got.Body, err, size)
 		}
 	})
@@ -337,7 +337,7 @@ func TestApplicationThatChoosesHTTP2NeedsOneConnection(t *testing.T) {
 	}
 
 	if n := connections.Load(); n != 1 {
-		t.Errorf("%d connections, want 1", n)
+		t.Errorf("connections = %d, want 1", n)
 	}
 }
 
@@ -360,7 +360,7 @@ func TestRejectedClientCertificateIsNamedInTheError(t *testing.T) {
 	}
 }
 
-func TestRequestWithIdempotencyKeyIsRepeatedOverTLS(t *testing.T) {
+func TestRequestWithIdempotencyKeyIsRetriedOverTLS(t *testing.T) {
 	t.Parallel()
 	w := newWire(tls.VersionTLS13)
 	url, _ := w.accept(t, func(c net.Conn) { // it closes each connection on its second request
@@ -378,8 +378,8 @@ func TestRequestWithIdempotencyKeyIsRepeatedOverTLS(t *testing.T) {
 		r := must.Get(http.NewRequestWithContext(t.Context(), http.MethodDelete, url, nil))
 		r.Header.Set("Idempotency-Key", fmt.Sprint(i))
 		res, _, err := g.Do(r, g.Pick())
-		if got := see(res, err); got.Body != "done" {
-			t.Errorf("request %d: %+v, %v", i, got, err)
+		if got := readOutcome(res, err); got.Body != "done" {
+			t.Errorf("request %d: response %+v, error %v; want the body \"done\"", i, got, err)
 		}
 	}
 }
@@ -405,7 +405,7 @@ func TestIdleConnectionAnswersCloseNotify(t *testing.T) {
 	got, _, err := send(t, w.group(t, url), http.MethodGet, "")
 	close(shutDown)
 	if got != "done" {
-		t.Fatalf("response = %q, %v", got, err)
+		t.Fatalf("response = %q, error %v; want \"done\"", got, err)
 	}
 
 	if err := <-answered; !errors.Is(err, io.EOF) {

@@ -21,8 +21,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
-// probing runs a Prober until the test ends.
-func probing(t *testing.T, p upstream.Prober, nodes int, groups ...*upstream.Group) (rounds *atomic.Int64) {
+// startProber runs a Prober until the test ends, and returns a count of its rounds.
+func startProber(t *testing.T, p upstream.Prober, nodes int, groups ...*upstream.Group) (rounds *atomic.Int64) {
 	rounds = new(atomic.Int64)
 	hosts := map[*upstream.Group]string{}
 	for _, g := range groups {
@@ -32,13 +32,14 @@ func probing(t *testing.T, p upstream.Prober, nodes int, groups ...*upstream.Gro
 		rounds.Add(1)
 		return hosts, nodes
 	}
+
 	var running sync.WaitGroup
 	running.Go(func() { p.Run(t.Context()) })
 	t.Cleanup(running.Wait)
 	return rounds
 }
 
-var quickly = upstream.Prober{Every: 2 * time.Millisecond}
+var fastProber = upstream.Prober{Every: 2 * time.Millisecond}
 
 func awaitFailure(t *testing.T, u *upstream.Upstream, want string) {
 	t.Helper()
@@ -48,30 +49,32 @@ func awaitFailure(t *testing.T, u *upstream.Upstream, want string) {
 	})
 }
 
-func TestAnUpstreamFailsAndRecoversWithoutRequests(t *testing.T) {
+func TestProbesDetectFailureAndRecoveryWithoutRequests(t *testing.T) {
 	t.Parallel()
 	for _, health := range []string{"", upstream.HealthTCP} {
-		url, open := closed(t)
+		url, open := closedPort(t)
 		m := member(url, "")
 		m.Health = health
 		g := newPool(t).Group("", []upstream.Member{m})
 		u := g.Upstreams()[0]
-		probing(t, quickly, 1, g)
+
+		startProber(t, fastProber, 1, g)
 		awaitFailure(t, u, "connection refused")
+
 		l := open()
 		t.Cleanup(func() { l.Close() })
 		awaitFailure(t, u, "")
 		if u.Answering() {
-			t.Error("a handshake counts as an answer")
+			t.Error("Answering = true after only a TCP handshake, want false")
 		}
 	}
 }
 
-func TestAProbeVerifiesTheCertificateAndSendsNoRequest(t *testing.T) {
+func TestProbeVerifiesCertificateWithoutSendingRequest(t *testing.T) {
 	t.Parallel()
 	var handshakes atomic.Int64
 	s := httptest.NewUnstartedServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {
-		t.Error("a request")
+		t.Error("the probe sent an HTTP request, want only a TLS handshake")
 	}))
 	s.Config.ErrorLog = slog.NewLogLogger(slog.DiscardHandler, slog.LevelInfo)
 	s.Config.ConnState = func(c net.Conn, state http.ConnState) {
@@ -81,20 +84,22 @@ func TestAProbeVerifiesTheCertificateAndSendsNoRequest(t *testing.T) {
 	}
 	s.StartTLS()
 	t.Cleanup(s.Close)
+
 	right := member(s.URL, "")
 	right.CA = string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: s.Certificate().Raw}))
 	wrong := right
 	wrong.ServerName = "other.test"
 	g := newPool(t).Group("", []upstream.Member{right, wrong})
-	probing(t, upstream.Prober{Every: 10 * time.Millisecond}, 1, g)
+
+	startProber(t, upstream.Prober{Every: 10 * time.Millisecond}, 1, g)
 	awaitFailure(t, g.Upstreams()[1], "not other.test")
-	waittest.Eventually(t, "two probes of the right one", func() bool { return handshakes.Load() > 1 })
+	waittest.Eventually(t, "the upstream with the right name has been probed twice", func() bool { return handshakes.Load() > 1 })
 	if !g.Upstreams()[0].Healthy() {
-		t.Error(g.Upstreams()[0].Failure())
+		t.Errorf("the upstream with the right name failed with %v, want it healthy", g.Upstreams()[0].Failure())
 	}
 }
 
-func TestOnlyAnAnswerClearsAnUpstreamThatTookConnections(t *testing.T) {
+func TestUpstreamThatAbortedRequestsRecoversOnlyByResponding(t *testing.T) {
 	t.Parallel()
 	var repaired atomic.Bool
 	var asked atomic.Int64
@@ -108,40 +113,46 @@ func TestOnlyAnAnswerClearsAnUpstreamThatTookConnections(t *testing.T) {
 		w.WriteHeader(http.StatusForbidden)
 	}))
 	t.Cleanup(s.Close)
+
 	g := newPool(t).Group("", []upstream.Member{member(s.URL, "")})
 	u := g.Upstreams()[0]
 	if _, _, err := send(t, g, http.MethodPost, "once"); err == nil {
-		t.Fatal("it has answered")
+		t.Fatal("the request to the broken upstream succeeded, want an error")
 	}
-	probing(t, quickly, 1, g)
-	waittest.Eventually(t, "three requests of the node", func() bool { return asked.Load() >= 3 })
+
+	startProber(t, fastProber, 1, g)
+	waittest.Eventually(t, "the node has sent three checks", func() bool { return asked.Load() >= 3 })
 	if u.Healthy() {
-		t.Error("it counts as healthy, because it accepts connections")
+		t.Error("the upstream is healthy although it only accepts connections, want it unhealthy")
 	}
+
 	repaired.Store(true)
 	awaitFailure(t, u, "")
 }
 
-func TestAPassiveUpstreamIsProbedOnlyAfterARequestHasFailed(t *testing.T) {
+func TestPassiveUpstreamIsProbedOnlyAfterFailedRequest(t *testing.T) {
 	t.Parallel()
-	url, open := closed(t)
+	url, open := closedPort(t)
 	m := member(url, "")
 	m.Passive = true
 	g := newPool(t).Group("", []upstream.Member{m})
 	u := g.Upstreams()[0]
-	rounds := probing(t, quickly, 1, g)
-	waittest.Eventually(t, "many rounds", func() bool { return rounds.Load() > 20 })
+
+	rounds := startProber(t, fastProber, 1, g)
+	waittest.Eventually(t, "20 probe rounds have passed", func() bool { return rounds.Load() > 20 })
 	if !u.Healthy() {
-		t.Fatal("it was probed")
+		t.Fatal("the passive upstream is unhealthy before any request, want it not probed")
 	}
+
 	if _, _, err := send(t, g, http.MethodGet, ""); err == nil || u.Healthy() {
-		t.Fatalf("a request has not failed: %v", err)
+		t.Fatalf("request to the closed port: got error %v, want an error and the upstream unhealthy", err)
 	}
+
 	defer open().Close()
 	awaitFailure(t, u, "")
 }
 
-// farNodes counts the connections to nodes, and refuses those to one of them.
+// farNodes is a fake dialer for other nodes. It counts dials, and fails those to the node named in down.
 type farNodes struct {
 	upstream.Nodes
 	dials atomic.Int64
@@ -157,7 +168,7 @@ func (f *farNodes) Dial(_ context.Context, id string) (net.Conn, error) {
 	return c, nil
 }
 
-// routesOver makes routes that lead over so many nodes.
+// routesOver creates one group for each route, spread over the given number of nodes.
 func (f *farNodes) routesOver(routes, nodes int) (groups []*upstream.Group) {
 	pool := upstream.NewPool(slog.New(slog.DiscardHandler), nil, f)
 	for i := range routes {
@@ -168,30 +179,32 @@ func (f *farNodes) routesOver(routes, nodes int) (groups []*upstream.Group) {
 	return groups
 }
 
-func TestProbesFindAFailureWithin25SecondsAndItsEndWithin10(t *testing.T) {
+func TestProbesDetectFailureIn25SecondsAndRecoveryIn10(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		far := &farNodes{}
 		groups := far.routesOver(2, 1)
-		probing(t, upstream.Prober{}, 1, groups...)
+		startProber(t, upstream.Prober{}, 1, groups...)
+
 		for range 10 {
 			far.down.Store(new("n0"))
 			time.Sleep(25 * time.Second)
 			for _, g := range groups {
 				if u := g.Upstreams()[0]; u.Healthy() || u.Failure().Err == nil {
-					t.Fatal("the failure is not known")
+					t.Fatal("the upstream is still healthy 25s after its node failed")
 				}
 			}
+
 			far.down.Store(nil)
 			time.Sleep(10 * time.Second)
 			if u := groups[0].Upstreams()[0]; !u.Healthy() || u.Failure().Err != nil {
-				t.Fatalf("after the repair: %v", u.Failure())
+				t.Fatalf("10s after the node recovered: failure = %v, want none", u.Failure())
 			}
 		}
 	})
 }
 
-func TestTheNumberOfProbesDoesNotGrowWithTheMesh(t *testing.T) {
+func TestProbeCountDoesNotGrowWithMeshSize(t *testing.T) {
 	t.Parallel()
 	const rounds = 16
 	for name, tc := range map[string]struct{ routes, targets, nodes, want int }{
@@ -203,7 +216,7 @@ func TestTheNumberOfProbesDoesNotGrowWithTheMesh(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
 				far := &farNodes{}
-				probing(t, upstream.Prober{}, tc.nodes, far.routesOver(tc.routes, tc.targets)...)
+				startProber(t, upstream.Prober{}, tc.nodes, far.routesOver(tc.routes, tc.targets)...)
 				time.Sleep((rounds+1)*5*time.Second - 1)
 				synctest.Wait()
 				if got := far.dials.Load(); got != int64(tc.want) {

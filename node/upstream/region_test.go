@@ -19,17 +19,17 @@ import (
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
-// fleet is the proxies of other regions, in a bubble of synctest. One that has vanished drops all packets.
+// fleet simulates the proxies of other regions in a synctest bubble. A vanished proxy drops all packets.
 type fleet struct {
 	t       *testing.T
 	pool    *upstream.Pool
 	arrived chan net.Conn
 	closed  chan struct{}
 
-	handshake time.Duration
-	slow      string       // a proxy whose handshake takes a second more
-	served    atomic.Int64 // requests
-	shaking   atomic.Int64 // handshakes under way
+	handshake        time.Duration
+	slow             string       // the ID of a proxy whose handshake takes one more second
+	served           atomic.Int64 // the number of requests served
+	activeHandshakes atomic.Int64
 
 	mu       sync.Mutex
 	vanished map[string]bool
@@ -41,6 +41,7 @@ func newFleet(t *testing.T) *fleet {
 	f := &fleet{t: t, arrived: make(chan net.Conn), closed: make(chan struct{}),
 		handshake: 100 * time.Millisecond, vanished: map[string]bool{}, dials: map[string]int{}}
 	f.pool = upstream.NewPool(slog.New(slog.DiscardHandler), nil, f)
+
 	s := &http.Server{Protocols: new(http.Protocols),
 		Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			if r.URL.Path == "/.iapmesh/ping" {
@@ -53,8 +54,9 @@ func newFleet(t *testing.T) *fleet {
 	s.Protocols.SetHTTP1(true)
 	s.Protocols.SetUnencryptedHTTP2(true)
 	go func() { _ = s.Serve(f) }()
+
 	t.Cleanup(func() {
-		advance(time.Minute) // until all attempts have ended
+		advance(time.Minute) // let all connection attempts finish
 		s.Close()
 		f.mu.Lock()
 		defer f.mu.Unlock()
@@ -85,14 +87,17 @@ func (f *fleet) Dial(ctx context.Context, id string) (net.Conn, error) {
 	f.mu.Lock()
 	f.dials[id]++
 	f.mu.Unlock()
+
 	if f.gone(id) {
 		<-ctx.Done()
 		return nil, ctx.Err()
 	}
-	defer f.shaking.Add(-1)
-	if f.shaking.Add(1) > 64 { // as the mesh port does for one address
+
+	defer f.activeHandshakes.Add(-1)
+	if f.activeHandshakes.Add(1) > 64 { // the mesh port has this limit per source address
 		return nil, net.ErrClosed
 	}
+
 	takes := f.handshake
 	if id == f.slow {
 		takes += time.Second
@@ -100,6 +105,7 @@ func (f *fleet) Dial(ctx context.Context, id string) (net.Conn, error) {
 	if err := wait.Sleep(ctx, takes); err != nil {
 		return nil, err
 	}
+
 	near, far := net.Pipe()
 	f.mu.Lock()
 	f.conns = append(f.conns, near)
@@ -138,7 +144,7 @@ func (f *fleet) setVanished(vanished bool, proxies ...upstream.Proxy) {
 	}
 }
 
-// takeDials counts the attempts to connect to some proxies since it was last called.
+// takeDials returns the number of dials to the given proxies since the last call, and resets all counts.
 func (f *fleet) takeDials(proxies ...upstream.Proxy) (n int) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -172,8 +178,9 @@ func (f *fleet) route(name string, sticky bool, regions ...*upstream.Region) *up
 	return f.pool.RelayedGroup("eu", nil, relay)
 }
 
-// kinds are the requests that use connections of their own. None of them may be sent twice.
-var kinds = map[string]func(*http.Request){
+// requestKinds configures each kind of request that uses its own connections. None of them may be sent
+// twice.
+var requestKinds = map[string]func(*http.Request){
 	"a short body": func(*http.Request) {},
 	"an upload":    func(r *http.Request) { r.ContentLength = -1 },
 	"a tunnel": func(r *http.Request) {
@@ -186,19 +193,21 @@ var kinds = map[string]func(*http.Request){
 func (f *fleet) post(g *upstream.Group, first *upstream.Upstream, kind string) (by string, took time.Duration) {
 	f.t.Helper()
 	r, _ := http.NewRequestWithContext(f.t.Context(), http.MethodPost, "/", strings.NewReader("order"))
-	kinds[kind](r)
+	requestKinds[kind](r)
+
 	began, before := time.Now(), f.served.Load()
 	res, u, err := g.Do(r, first)
 	if err != nil {
-		f.t.Fatalf("after %s: %v", time.Since(began), err)
+		f.t.Fatalf("request failed after %s: %v", time.Since(began), err)
 	}
 	defer u.Done()
 	defer res.Body.Close()
+
 	body, _ := io.ReadAll(res.Body)
 	took = time.Since(began)
 	synctest.Wait()
 	if n := f.served.Load() - before; n != 1 || string(body) != "order" {
-		f.t.Fatalf("served %d times, with the body %q", n, body)
+		f.t.Fatalf("the request was served %d times with the body %q, want once with \"order\"", n, body)
 	}
 	return strings.TrimPrefix(u.Name, upstream.NodeURL), took
 }
@@ -220,9 +229,9 @@ func TestNoRequestWaitsForVanishedProxies(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		vanished       int
-		used           bool // they had requests; otherwise this node starts after they have vanished
+		used           bool // the proxies served requests before; if false, this node starts after they have vanished
 		silent, probes bool
-		most           time.Duration
+		maxLatency     time.Duration
 	}{
 		"four, without hints or probes": {4, true, false, false, 600 * time.Millisecond},
 		"a hundred, the same":           {100, true, false, false, 600 * time.Millisecond},
@@ -230,41 +239,44 @@ func TestNoRequestWaitsForVanishedProxies(t *testing.T) {
 		"a hundred that probes found":   {100, true, false, true, 100 * time.Millisecond},
 		"a hundred that are silent":     {100, false, true, true, 100 * time.Millisecond},
 	} {
-		for kind := range kinds {
+		for kind := range requestKinds {
 			inBubble(t, name+": "+kind, func(t *testing.T, f *fleet) {
 				old := proxies("old", tc.vanished, tc.silent)
 				g := f.route("app", false, f.region("us", append(old, proxies("live", 1, false)...)...))
 				if tc.probes {
-					probing(t, upstream.Prober{}, 1, g)
+					startProber(t, upstream.Prober{}, 1, g)
 				}
 				if tc.used {
-					for _, u := range slices.Backward(g.Upstreams()) { // the live one is heard first
+					for _, u := range slices.Backward(g.Upstreams()) { // use the live proxy first
 						f.post(g, u, kind)
 					}
 				}
+
 				f.setVanished(true, old...)
 				if tc.used {
 					advance(time.Minute)
 				}
+
 				for i := range 20 {
-					if _, took := f.post(g, g.Pick(), kind); took > tc.most {
-						t.Fatalf("request %d took %s", i, took)
+					if _, took := f.post(g, g.Pick(), kind); took > tc.maxLatency {
+						t.Fatalf("request %d took %s, want at most %s", i, took, tc.maxLatency)
 					}
 					advance(7 * time.Second)
 				}
 				if n := f.takeDials(old...); tc.silent && n > 0 {
-					t.Errorf("%d attempts to connect to silent proxies", n)
+					t.Errorf("dials to silent proxies = %d, want 0", n)
 				}
 			})
 		}
 	}
 }
 
-func TestABurstOfRequestsIsServed(t *testing.T) {
+func TestBurstOfRequestsToOneProxyIsServed(t *testing.T) {
 	t.Parallel()
-	for kind, prepare := range kinds {
+	for kind, prepare := range requestKinds {
 		inBubble(t, kind, func(t *testing.T, f *fleet) {
 			g := f.route("app", false, f.region("us", proxies("p", 1, false)...))
+
 			var wg sync.WaitGroup
 			for range 200 {
 				wg.Go(func() {
@@ -278,14 +290,15 @@ func TestABurstOfRequestsIsServed(t *testing.T) {
 				})
 			}
 			wg.Wait()
+
 			if n := f.served.Load(); n != 200 {
-				t.Errorf("%d of 200 were served", n)
+				t.Errorf("requests served = %d, want 200", n)
 			}
 		})
 	}
 }
 
-func TestWhichProxyGetsARequest(t *testing.T) {
+func TestProxySelectionAndFailover(t *testing.T) {
 	t.Parallel()
 	inBubble(t, "only a probe brings a failed one back", func(t *testing.T, f *fleet) {
 		both := proxies("p", 2, false)
@@ -293,8 +306,9 @@ func TestWhichProxyGetsARequest(t *testing.T) {
 		first := g.Upstreams()[0]
 		f.setVanished(true, both[0])
 		if by, took := f.post(g, first, "a short body"); by != "p1" || took != 350*time.Millisecond {
-			t.Errorf("by %s, after %s", by, took)
+			t.Errorf("served by %s after %s, want p1 after 350ms", by, took)
 		}
+
 		f.setVanished(false, both[0])
 		picked := func() bool {
 			for range 200 {
@@ -307,50 +321,56 @@ func TestWhichProxyGetsARequest(t *testing.T) {
 		for _, pause := range []time.Duration{0, time.Hour} {
 			advance(pause)
 			if picked() {
-				t.Errorf("it gets requests after %s", pause)
+				t.Errorf("the failed proxy is picked after %s without a probe, want it ejected", pause)
 			}
 		}
-		probing(t, upstream.Prober{}, 1, g)
+
+		startProber(t, upstream.Prober{}, 1, g)
 		advance(11 * time.Second)
 		if !picked() {
-			t.Error("it gets no requests after a probe")
+			t.Error("the recovered proxy is not picked after a probe, want it picked")
 		}
 	})
+
 	inBubble(t, "a failed one, if no other works", func(t *testing.T, f *fleet) {
 		all := proxies("p", 50, false)
 		g := f.route("app", false, f.region("us", all...))
 		f.setVanished(true, all...)
 		r, _ := http.NewRequestWithContext(t.Context(), http.MethodGet, "/", nil)
 		if _, _, err := g.Do(r, g.Pick()); !upstream.NoNode(err) {
-			t.Fatal(err)
+			t.Fatalf("Do with all proxies vanished: got error %v, want a NoNode error", err)
 		}
+
 		advance(10 * time.Second)
 		f.setVanished(false, all[49])
 		if by, took := f.post(g, g.Pick(), "a short body"); by != "p49" || took >= time.Second {
-			t.Errorf("by %s, after %s", by, took)
+			t.Errorf("served by %s after %s, want p49 in less than 1s", by, took)
 		}
 	})
+
 	inBubble(t, "a silent one, if the leader is cut off from its region", func(t *testing.T, f *fleet) {
 		all := proxies("p", 50, true)
 		g := f.route("app", true, f.region("us", all...))
 		f.setVanished(true, all[1:]...)
 		for _, most := range []time.Duration{600 * time.Millisecond, 0, 0} {
 			if by, took := f.post(g, g.Find(t.Context(), "us "), "a short body"); by != "p0" || took > most {
-				t.Errorf("by %s, after %s", by, took)
+				t.Errorf("served by %s after %s, want p0 within %s", by, took, most)
 			}
 			advance(time.Minute)
 		}
 	})
+
 	for sticky, want := range map[bool]string{false: "ap0", true: "us0"} {
 		inBubble(t, fmt.Sprint("a slow region, sticky: ", sticky), func(t *testing.T, f *fleet) {
 			g := f.route("app", sticky, f.region("us", proxies("us", 1, false)...),
 				f.region("ap", proxies("ap", 1, false)...))
 			f.slow = "us0"
 			if by, _ := f.post(g, g.Find(t.Context(), "us "), "a short body"); by != want {
-				t.Errorf("by %s", by)
+				t.Errorf("served by %s, want %s", by, want)
 			}
 		})
 	}
+
 	inBubble(t, "a distant one is not late", func(t *testing.T, f *fleet) {
 		all := proxies("p", 3, false)
 		g := f.route("app", false, f.region("us", all...))
@@ -361,7 +381,7 @@ func TestWhichProxyGetsARequest(t *testing.T) {
 			advance(time.Minute)
 		}
 		if n := f.takeDials(all...); n != 1 {
-			t.Errorf("%d connections for one tunnel", n)
+			t.Errorf("dials for one tunnel = %d, want 1", n)
 		}
 	})
 }
@@ -379,28 +399,32 @@ func TestRoutesFollowTheProxiesOfARegion(t *testing.T) {
 				names = append(names, strings.TrimPrefix(u.Name, upstream.NodeURL))
 			}
 			if got := strings.Join(names, " "); got != want {
-				t.Errorf("upstreams %q, want %q", got, want)
+				t.Errorf("upstreams = %q, want %q", got, want)
 			}
 		}
+
 		expect(app, "none")
 		all := proxies("p", 3, false)
 		all[2].Selector = "wiki"
 		us.Set(all[:1])
 		f.post(app, app.Pick(), "a short body")
+
 		us.Set(all)
 		expect(app, "p0 p1")
 		expect(wiki, "p0 p1 p2")
 		f.post(wiki, wiki.Upstreams()[0], "a short body")
 		if n := f.takeDials(all...); n != 1 {
-			t.Errorf("%d connections to a proxy that has stayed", n)
+			t.Errorf("dials to the proxy that stayed in the region = %d, want 1", n)
 		}
+
 		var once []string
 		for route, u := range upstream.Proxies([]*upstream.Group{app, nil, wiki}) {
 			once = append(once, route+" "+u.Name)
 		}
 		if got := strings.Join(once, ", "); got != "app node://p0, app node://p1, wiki node://p2" {
-			t.Error(got)
+			t.Errorf("Proxies = %s, want each proxy once: p0 and p1 for app, p2 for wiki", got)
 		}
+
 		us.Set(all[2:])
 		expect(app, "none")
 		expect(wiki, "p2")
@@ -411,7 +435,7 @@ func TestIdleProbesRotateOverRegions(t *testing.T) {
 	t.Parallel()
 	inBubble(t, "one large and one small region", func(t *testing.T, f *fleet) {
 		large, small := proxies("large", 100, false), proxies("small", 1, false)
-		probing(t, upstream.Prober{}, 1, f.route("app", false, f.region("us", large...), f.region("ap", small...)))
+		startProber(t, upstream.Prober{}, 1, f.route("app", false, f.region("us", large...), f.region("ap", small...)))
 
 		const rounds = 16
 		advance((rounds+1)*5*time.Second - 1)

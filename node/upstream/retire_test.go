@@ -14,7 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
-// probedNodes counts connections, by whether they are probes.
+// probedNodes is a fake dialer that counts probes and other dials separately.
 type probedNodes struct{ probes, others atomic.Int64 }
 
 func (n *probedNodes) Dial(ctx context.Context, _ string) (net.Conn, error) {
@@ -30,7 +30,7 @@ func (*probedNodes) Send(r *http.Request, over http.RoundTripper) (*http.Respons
 	return over.RoundTrip(r)
 }
 
-func TestTheDialOfANodeKnowsAProbe(t *testing.T) {
+func TestProbeDialsAreMarkedInContext(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		nodes := &probedNodes{}
@@ -39,14 +39,17 @@ func TestTheDialOfANodeKnowsAProbe(t *testing.T) {
 		region.Set([]upstream.Proxy{{ID: "1", Name: "plant-1"}})
 		g := pool.RelayedGroup("eu", nil, upstream.Relay{Route: "app", Weights: map[*upstream.Region]int{region: 1},
 			Selects: func(string) bool { return true }})
+
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
 		prober := upstream.Prober{Groups: func() (map[*upstream.Group]string, int) {
 			return map[*upstream.Group]string{g: ""}, 1
 		}}
 		prober.Run(ctx)
+
 		if nodes.probes.Load() == 0 || nodes.others.Load() != 0 {
-			t.Errorf("%d probes, %d other connections", nodes.probes.Load(), nodes.others.Load())
+			t.Errorf("%d dials marked as probes and %d unmarked, want at least 1 and 0",
+				nodes.probes.Load(), nodes.others.Load())
 		}
 	})
 }

@@ -19,38 +19,40 @@ import (
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
-func protocol(w http.ResponseWriter, r *http.Request) { fmt.Fprint(w, r.Proto) }
+func writeProtocol(w http.ResponseWriter, r *http.Request) { fmt.Fprint(w, r.Proto) }
 
 // caOf returns the certificate of a server in PEM.
 func caOf(s *httptest.Server) string {
 	return string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: s.Certificate().Raw}))
 }
 
-func TestKindsOfUpstreams(t *testing.T) {
+func TestUnixH2CAndTLSUpstreams(t *testing.T) {
 	t.Parallel()
 	socket := filepath.Join(t.TempDir(), "app.sock")
 	l, err := (&net.ListenConfig{}).Listen(t.Context(), "unix", socket)
 	if err != nil {
 		t.Fatal(err)
 	}
-	local := httptest.NewUnstartedServer(http.HandlerFunc(protocol))
+
+	local := httptest.NewUnstartedServer(http.HandlerFunc(writeProtocol))
 	local.Listener.Close()
 	local.Listener = l
 	local.Start()
 	defer local.Close()
 
-	h2c := httptest.NewUnstartedServer(http.HandlerFunc(protocol))
+	h2c := httptest.NewUnstartedServer(http.HandlerFunc(writeProtocol))
 	h2c.Config.Protocols = new(http.Protocols)
 	h2c.Config.Protocols.SetUnencryptedHTTP2(true)
 	h2c.Start()
 	defer h2c.Close()
 
-	secure := httptest.NewUnstartedServer(http.HandlerFunc(protocol))
+	secure := httptest.NewUnstartedServer(http.HandlerFunc(writeProtocol))
 	secure.EnableHTTP2 = true
 	secure.TLS = &tls.Config{ClientAuth: tls.RequireAnyClientCert, MaxVersion: tls.VersionTLS12}
 	secure.Config.ErrorLog = log.New(io.Discard, "", 0)
 	secure.StartTLS()
 	defer secure.Close()
+
 	good := upstream.Config{URL: secure.URL, CA: caOf(secure), ClientCertificate: "mine"}
 	oldTLS, otherName, noCertificate := good, good, good
 	oldTLS.MinTLS, otherName.ServerName, noCertificate.ClientCertificate = "1.3", "other.example.net", ""
@@ -63,6 +65,7 @@ func TestKindsOfUpstreams(t *testing.T) {
 		}
 		return &secure.TLS.Certificates[0], nil
 	}
+
 	for name, tc := range map[string]struct {
 		upstream.Config
 		want, failure string
@@ -82,14 +85,14 @@ func TestKindsOfUpstreams(t *testing.T) {
 			got, _, err := send(t, pool.Group("", []upstream.Member{{Config: tc.Config}}), http.MethodGet, "")
 			if tc.failure == "" && (err != nil || got != tc.want) ||
 				tc.failure != "" && (err == nil || !strings.Contains(err.Error(), tc.failure)) {
-				t.Errorf("%q, want %q; error %v, want %q", got, tc.want, err, tc.failure)
+				t.Errorf("response = %q, want %q; got error %v, want %q (empty means no error)", got, tc.want, err, tc.failure)
 			}
 		})
 	}
 }
 
-// Programs subscribe to events that may come in hours, and have deadlines of their own.
-func TestGRPCCallsMayWaitForTheirAnswer(t *testing.T) {
+// A gRPC client may subscribe to events that arrive hours later, and sets its own deadline.
+func TestGRPCCallsAreExemptFromResponseTimeout(t *testing.T) {
 	t.Parallel()
 	called, event := make(chan struct{}), make(chan struct{})
 	s := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -99,15 +102,17 @@ func TestGRPCCallsMayWaitForTheirAnswer(t *testing.T) {
 		}
 		close(called)
 		<-event
-		protocol(w, r)
+		writeProtocol(w, r)
 	}))
 	s.Config.Protocols = new(http.Protocols)
 	s.Config.Protocols.SetUnencryptedHTTP2(true)
 	s.Start()
 	defer s.Close()
+
 	m := member("h2c"+strings.TrimPrefix(s.URL, "http"), "")
 	m.Answer = 50 * time.Millisecond
 	g := newPool(t).Group("", []upstream.Member{m})
+
 	answered := make(chan string, 1)
 	go func() {
 		r := httptest.NewRequestWithContext(t.Context(), http.MethodPost, "/Subscribe", nil)
@@ -122,23 +127,26 @@ func TestGRPCCallsMayWaitForTheirAnswer(t *testing.T) {
 		got, _ := io.ReadAll(res.Body)
 		answered <- string(got)
 	}()
+
 	<-called
 	if got, _, err := send(t, g, http.MethodGet, ""); err == nil {
-		t.Errorf("another request may wait, too: %q", got)
+		t.Errorf("a plain request returned %q, want it to time out", got)
 	}
+
 	close(event)
 	if got := <-answered; got != "HTTP/2.0" {
-		t.Error(got)
+		t.Errorf("gRPC response = %q, want \"HTTP/2.0\"", got)
 	}
 }
 
-func TestWebSocketsReachASocket(t *testing.T) {
+func TestWebSocketUpgradeWorksOverUnixSocket(t *testing.T) {
 	t.Parallel()
 	socket := filepath.Join(t.TempDir(), "app.sock")
 	l, err := (&net.ListenConfig{}).Listen(t.Context(), "unix", socket)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	s := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		c, _, err := http.NewResponseController(w).Hijack()
 		if err != nil {
@@ -149,6 +157,7 @@ func TestWebSocketsReachASocket(t *testing.T) {
 	})}
 	go s.Serve(l)
 	defer s.Close()
+
 	m := member("unix:"+socket, "")
 	g := newPool(t).Group("", []upstream.Member{m})
 	r, err := http.NewRequestWithContext(context.Background(), http.MethodGet, "http://example.com/", nil)
@@ -156,13 +165,15 @@ func TestWebSocketsReachASocket(t *testing.T) {
 		t.Fatal(err)
 	}
 	r.Header = http.Header{"Connection": {"Upgrade"}, "Upgrade": {"websocket"}}
+
 	res, u, err := g.Do(r, g.Pick())
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer u.Done()
 	defer res.Body.Close()
+
 	if got, _ := io.ReadAll(res.Body); string(got) != "hello" || res.StatusCode != http.StatusSwitchingProtocols {
-		t.Errorf("%d %q", res.StatusCode, got)
+		t.Errorf("status %d, body %q; want 101 and \"hello\"", res.StatusCode, got)
 	}
 }

@@ -11,19 +11,21 @@ import (
 	"github.com/iapmesh/iapmesh/node/userclient"
 )
 
-// Any page that the user has open can send the browser to the port. The rest of the way is tested by
-// cmd/iapmesh/testdata/users/login.txtar.
-func TestOnlyTheBrowserThatWasSentBringsACode(t *testing.T) {
+// Any page that the user has open can send the browser to the callback port. The rest of the flow is tested
+// by cmd/iapmesh/testdata/users/login.txtar.
+func TestSignInCallbackRejectsInvalidParameters(t *testing.T) {
 	t.Parallel()
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
+
 	_, err := userclient.Client{Timeout: time.Minute}.SignIn(ctx, "billing.example.com", func(address string) {
 		defer cancel()
 		u, err := url.Parse(address)
 		if err != nil || u.Host != "billing.example.com" {
-			t.Errorf("%s: %v", address, err)
+			t.Errorf("sign-in URL = %s (parse error %v), want the host billing.example.com", address, err)
 			return
 		}
+
 		port, state := u.Query().Get("port"), u.Query().Get("state")
 		for name, query := range map[string]url.Values{
 			"no state":      {"code": {"c"}, "host": {"auth.example.com"}},
@@ -38,6 +40,7 @@ func TestOnlyTheBrowserThatWasSentBringsACode(t *testing.T) {
 				t.Error(err)
 				return
 			}
+
 			resp, err := http.DefaultClient.Do(r)
 			if err != nil {
 				t.Error(err)
@@ -45,11 +48,12 @@ func TestOnlyTheBrowserThatWasSentBringsACode(t *testing.T) {
 			}
 			resp.Body.Close()
 			if resp.StatusCode != http.StatusBadRequest {
-				t.Errorf("%s: %s", name, resp.Status)
+				t.Errorf("%s: callback status = %s, want 400", name, resp.Status)
 			}
 		}
 	})
+
 	if !errors.Is(err, context.Canceled) {
-		t.Errorf("signed in: %v", err)
+		t.Errorf("SignIn: got error %v, want context.Canceled because no callback was valid", err)
 	}
 }

@@ -15,8 +15,9 @@ import (
 	"github.com/iapmesh/iapmesh/audit/internal/index"
 )
 
-// build indexes rows by chance, and returns the rows of each term.
-func build(r *rand.Rand, rows uint32) (*index.Builder, map[string][]uint32) {
+// buildRandomIndex indexes the given number of rows with random terms. It returns the builder and the rows
+// of each term.
+func buildRandomIndex(r *rand.Rand, rows uint32) (*index.Builder, map[string][]uint32) {
 	b, want := &index.Builder{}, map[string][]uint32{}
 	for row := range rows {
 		for _, term := range []string{fmt.Sprint("a", min(r.IntN(50), 2)), fmt.Sprint("b", r.IntN(30), "\xff"),
@@ -25,6 +26,7 @@ func build(r *rand.Rand, rows uint32) (*index.Builder, map[string][]uint32) {
 			want[term] = append(want[term], row)
 		}
 	}
+
 	b.SetLayout(index.Layout{End: int64(rows), Blocks: []index.Block{{Seq: 9, Period: index.Period{From: -5, To: 7}}}})
 	return b, want
 }
@@ -48,7 +50,7 @@ func open(file []byte) (*index.Reader, error) {
 
 const rows = 3000
 
-func found(idx index.Index, part int, r index.Range) (all map[string][]uint32, err error) {
+func scanRows(idx index.Index, part int, r index.Range) (all map[string][]uint32, err error) {
 	all = map[string][]uint32{}
 	scanErr := idx.Scan(r, func(term []byte, postings []index.Postings) {
 		for _, p := range postings {
@@ -69,36 +71,40 @@ func found(idx index.Index, part int, r index.Range) (all map[string][]uint32, e
 	return all, errors.Join(err, scanErr)
 }
 
-func TestBuildersFilesAndMergedFilesAgree(t *testing.T) {
+func TestBuilderFileAndMergedFileReturnSameRows(t *testing.T) {
 	t.Parallel()
-	chance := rand.New(rand.NewPCG(1, 2))
+	rng := rand.New(rand.NewPCG(1, 2))
 	var files []*index.Reader
 	var b *index.Builder
 	var terms map[string][]uint32
+
 	for i := range 3 {
-		b, terms = build(chance, rows)
+		b, terms = buildRandomIndex(rng, rows)
 		r, err := open(write(t, func(w io.Writer) error { return b.Write(w, index.Part{Name: fmt.Sprint(i)}) }))
 		if err != nil {
 			t.Fatal(err)
 		}
 		files = append(files, r)
 	}
+
 	merged, err := open(write(t, func(w io.Writer) error {
 		return index.Merge(w, files, func(file, _ int) bool { return file != 1 })
 	}))
 	if err != nil || len(merged.Parts) != 2 || merged.Parts[1].Name != "2" {
-		t.Fatalf("merged: %+v, %v", merged, err)
+		t.Fatalf("merged index = %+v, error %v; want the parts 0 and 2", merged, err)
 	}
 	if digests, err := merged.Digests(); err != nil || digests[1] != b.Digest() || digests[0] == digests[1] {
-		t.Errorf("digests: %x, %v", digests, err)
+		t.Errorf("Digests = %x, %v; want two different digests, the second equal to the builder's", digests, err)
 	}
+
 	for _, r := range []index.Range{index.Exactly("a2"), index.Exactly("a"), index.Prefix("b"), index.Prefix("b1\xff"),
 		index.Prefix("c1"), index.Prefix("c99"), index.Prefix("d"), index.Prefix("A")} {
 		want := maps.Clone(terms)
 		maps.DeleteFunc(want, func(term string, _ []uint32) bool { return !r.Has([]byte(term)) })
 		for i, idx := range []index.Index{b, files[2], merged} {
-			if got, err := found(idx, i/2, r); err != nil || !maps.EqualFunc(got, want, slices.Equal) {
-				t.Errorf("index %d has %d terms in %q, want %d: %v", i, len(got), r, len(want), err)
+			if got, err := scanRows(idx, i/2, r); err != nil || !maps.EqualFunc(got, want, slices.Equal) {
+				t.Errorf("index %d: scan returned %d terms for range %q, want %d terms with the expected rows; error: %v",
+					i, len(got), r, len(want), err)
 			}
 		}
 	}
@@ -107,25 +113,28 @@ func TestBuildersFilesAndMergedFilesAgree(t *testing.T) {
 func TestCountAmong(t *testing.T) {
 	t.Parallel()
 	const rows = 100_000
-	chance, b := rand.New(rand.NewPCG(1, 2)), &index.Builder{}
+	rng, b := rand.New(rand.NewPCG(1, 2)), &index.Builder{}
 	among, want := index.NewSet(rows-100), map[string]uint32{}
 	among.AddRange(40_000, rows)
+
 	for row := range uint32(rows) {
-		if row >= 30_000 && row < 40_000 && chance.IntN(2) == 0 {
+		if row >= 30_000 && row < 40_000 && rng.IntN(2) == 0 {
 			among.AddRange(row, row+1)
 		}
-		// From long runs to distances of three bytes.
-		for _, term := range []string{fmt.Sprint("a", min(chance.IntN(200), 1)), fmt.Sprint("b", chance.IntN(100)),
-			fmt.Sprint("c", chance.IntN(20_000))} {
+		// The terms range from long runs of consecutive rows to gaps that take three bytes to encode.
+		for _, term := range []string{fmt.Sprint("a", min(rng.IntN(200), 1)), fmt.Sprint("b", rng.IntN(100)),
+			fmt.Sprint("c", rng.IntN(20_000))} {
 			if b.Add([]byte(term), row); among.Has(row) {
 				want[term]++
 			}
 		}
 	}
+
 	file, err := open(write(t, func(w io.Writer) error { return b.Write(w, index.Part{Rows: rows}) }))
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for _, idx := range []index.Index{b, file} {
 		got := map[string]uint32{}
 		for _, field := range []string{"c", "a", "b"} {
@@ -138,14 +147,15 @@ func TestCountAmong(t *testing.T) {
 			err = errors.Join(err, scanErr)
 		}
 		if err != nil || !maps.Equal(got, want) {
-			t.Errorf("%T: the counts of %d terms are not those of %d: %v", idx, len(got), len(want), err)
+			t.Errorf("%T: CountAmong results for %d terms differ from the expected counts for %d terms; error: %v",
+				idx, len(got), len(want), err)
 		}
 	}
 }
 
-func small(t testing.TB) []byte {
+func smallIndexFile(t testing.TB) []byte {
 	t.Helper()
-	b, _ := build(rand.New(rand.NewPCG(1, 2)), 200)
+	b, _ := buildRandomIndex(rand.New(rand.NewPCG(1, 2)), 200)
 	return write(t, func(w io.Writer) error { return b.Write(w, index.Part{Name: "a", Rows: 200}) })
 }
 
@@ -160,19 +170,19 @@ func readAll(file []byte) error {
 	return err
 }
 
-func TestEveryChangedByteIsFound(t *testing.T) {
+func TestIndexFileCorruptionAndTruncationAreDetected(t *testing.T) {
 	t.Parallel()
-	file := small(t)
+	file := smallIndexFile(t)
 	for i := 0; i < len(file); i += 7 {
 		changed := bytes.Clone(file)
 		changed[i] ^= 4
 		if !errors.Is(readAll(changed), index.ErrDamaged) || !errors.Is(readAll(file[:i]), index.ErrDamaged) {
-			t.Fatalf("a change at byte %d of %d, or an end there, is not found", i, len(file))
+			t.Fatalf("file corrupted or truncated at byte %d of %d: want ErrDamaged in both cases", i, len(file))
 		}
 	}
 }
 
-// FuzzFile gives the parsers a page and a footer whose checksums are right.
+// FuzzFile feeds the parsers a page and a footer with valid checksums.
 func FuzzFile(f *testing.F) {
 	f.Add([]byte("\x00\x01a\x03\x00\x01\x05"), []byte("\x01\x01n\x00\x09\x00\x00\x00\x07\x01a\x00\x07"))
 	f.Fuzz(func(t *testing.T, page, footer []byte) {
@@ -182,11 +192,12 @@ func FuzzFile(f *testing.F) {
 				crc32.Checksum(chunk, crc32.MakeTable(crc32.Castagnoli)))
 		}
 		file = append(binary.BigEndian.AppendUint32(file, uint32(len(footer))), "iapmidx1"...)
+
 		if err := readAll(file); err != nil && !errors.Is(err, index.ErrDamaged) {
-			t.Error(err)
+			t.Errorf("reading the file: got error %v, want nil or ErrDamaged", err)
 		}
 		if r, err := open(file); err == nil {
-			_, _ = found(r, 0, index.Prefix("a")) // it must end, and not panic
+			_, _ = scanRows(r, 0, index.Prefix("a")) // must terminate without a panic
 			_ = r.Scan(index.Prefix("a"), func(_ []byte, postings []index.Postings) {
 				for _, p := range postings {
 					_, _ = r.CountAmong(index.NewSet(rows), p)

@@ -9,11 +9,11 @@ import (
 	"github.com/aws/aws-sdk-go-v2/credentials/processcreds"
 )
 
-// No request is sent here, and no other source of credentials is asked.
-func TestTheOutputOfACredentialProcessStaysOutOfErrors(t *testing.T) {
+// The test sends no request and consults no other source of credentials.
+func TestCredentialProcessOutputIsOmittedFromErrors(t *testing.T) {
 	t.Parallel()
 	chain := defaultChain{provider: processcreds.NewProvider(`echo 'Notice {"SecretAccessKey": "hunter2"}'`)}
 	if _, err := chain.credentials(t.Context()); err == nil || strings.Contains(err.Error(), "hunter2") {
-		t.Errorf("got %v, want an error without the secret", err)
+		t.Errorf("credentials: got error %v, want an error without the secret", err)
 	}
 }

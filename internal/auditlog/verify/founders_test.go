@@ -12,7 +12,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestFounderNeedsAnOwnersSignature(t *testing.T) {
+func TestFounderRequiresValidOwnerSignature(t *testing.T) {
 	t.Parallel()
 	adminKey, signer, _ := ed25519.GenerateKey(nil)
 	nodeKey, _, _ := ed25519.GenerateKey(nil)
@@ -42,7 +42,7 @@ func TestFounderNeedsAnOwnersSignature(t *testing.T) {
 		check := Check{Admins: []*iapmeshv1.Admin{tc.admin}}
 
 		if got := check.founder(record) != nil; got != tc.want {
-			t.Errorf("%s: accepted is %t", name, got)
+			t.Errorf("%s: founder accepted = %t, want %v", name, got, tc.want)
 		}
 	}
 }

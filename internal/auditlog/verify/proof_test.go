@@ -14,9 +14,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// What is missing is no tampering while an aggregator was not read that may hold it. What was changed always
-// is.
-func TestAnAggregatorThatIsAwayIsNoTampering(t *testing.T) {
+// Missing records do not count as tampering while an aggregator that may hold them has not been read.
+// Changed records always do.
+func TestUnavailableAggregatorIsNotReportedAsTampering(t *testing.T) {
 	t.Parallel()
 	aggregator := func(name string, state iapmeshv1.NodeState) *iapmeshv1.Node {
 		return &iapmeshv1.Node{Id: "n-" + name, Name: name, State: state,
@@ -25,11 +25,12 @@ func TestAnAggregatorThatIsAwayIsNoTampering(t *testing.T) {
 	active, left := iapmeshv1.NodeState_NODE_STATE_ACTIVE, iapmeshv1.NodeState_NODE_STATE_LEFT
 	one, two := AskedAggregator{Node: "n-one"}, AskedAggregator{Node: "n-two"}
 	silent := AskedAggregator{Node: "n-two", Error: "connection refused"}
+
 	for name, tc := range map[string]struct {
 		found  []audit.FindingKind
 		second iapmeshv1.NodeState
 		asked  []AskedAggregator
-		want   string // in the error; empty: none
+		want   string // substring of the error; empty means no error
 	}{
 		"nothing found": {nil, active, []AskedAggregator{one, two}, ""},
 		"the last second": {[]audit.FindingKind{audit.FindingUnproved}, active,
@@ -63,28 +64,31 @@ func TestAnAggregatorThatIsAwayIsNoTampering(t *testing.T) {
 			run.Findings = append(run.Findings, audit.Finding{Kind: kind, Node: "n-two",
 				Lost: kind == audit.FindingMissing})
 		}
+
 		p := &Proof{Aggregators: tc.asked, Runs: []audit.RunReport{run}}
 		p.judge([]*iapmeshv1.Node{aggregator("one", active), aggregator("two", tc.second)})
 		err := p.Err
+
 		if (err == nil) != (tc.want == "") || err != nil && !strings.Contains(err.Error(), tc.want) {
-			t.Errorf("%s: %v, want %q", name, err, tc.want)
+			t.Errorf("%s: proof error = %v, want one containing %q (empty means none)", name, err, tc.want)
 		}
 	}
 }
 
-// hostile is an aggregator that answers with the same frames, so many times.
-type hostile struct {
+// hostileAggregator is a fake aggregator that responds with the same frames a given number of times, or
+// forever if times is negative.
+type hostileAggregator struct {
 	iapmeshv1.AuditServiceClient
 	grpc.ClientStream
 	frames []byte
 	times  int
 }
 
-func (h hostile) Fetch(context.Context, *iapmeshv1.FetchRequest, ...grpc.CallOption) (iapmeshv1.AuditService_FetchClient, error) {
+func (h hostileAggregator) Fetch(context.Context, *iapmeshv1.FetchRequest, ...grpc.CallOption) (iapmeshv1.AuditService_FetchClient, error) {
 	return &h, nil
 }
 
-func (h *hostile) Recv() (*iapmeshv1.FetchResponse, error) {
+func (h *hostileAggregator) Recv() (*iapmeshv1.FetchResponse, error) {
 	if h.times--; h.times == -1 {
 		return nil, io.EOF
 	}
@@ -92,7 +96,7 @@ func (h *hostile) Recv() (*iapmeshv1.FetchResponse, error) {
 		Part: &iapmeshv1.FetchResponse_Frames{Frames: h.frames}}, nil
 }
 
-func TestAStolenAggregatorCannotHaveNothingProved(t *testing.T) {
+func TestProveRejectsEmptyOrInvalidAggregatorResponse(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 
@@ -100,21 +104,22 @@ func TestAStolenAggregatorCannotHaveNothingProved(t *testing.T) {
 	newer := audit.AppendFrame(nil, audit.Frame{Kind: audit.RecordFrame, Run: 1, Body: []byte("no JSON")})
 	newer = audit.AppendFrame(newer, audit.Frame{Kind: audit.CheckpointFrame, Run: 1, Seq: 1,
 		Body: []byte("iapmesh/audit/v2/m/n-one/1\nother lines\n\n")})
+
 	for name, tc := range map[string]struct {
-		answer hostile
+		answer hostileAggregator
 		joined *timestamppb.Timestamp
 		want   string
 	}{
-		"it sends nothing":             {hostile{}, nil, "have no records from node one"},
-		"it sends what nobody signed":  {hostile{frames: unsigned, times: 1}, nil, "have no records from node one"},
-		"it sends a newer format":      {hostile{frames: newer, times: 1}, timestamppb.Now(), "written by a newer iapmesh"},
-		"the node has just joined":     {hostile{}, timestamppb.Now(), ""},
-		"it sends duplicates for ever": {hostile{frames: unsigned, times: -1}, nil, "too much of its response is invalid"},
+		"it sends nothing":             {hostileAggregator{}, nil, "have no records from node one"},
+		"it sends what nobody signed":  {hostileAggregator{frames: unsigned, times: 1}, nil, "have no records from node one"},
+		"it sends a newer format":      {hostileAggregator{frames: newer, times: 1}, timestamppb.Now(), "written by a newer iapmesh"},
+		"the node has just joined":     {hostileAggregator{}, timestamppb.Now(), ""},
+		"it sends duplicates for ever": {hostileAggregator{frames: unsigned, times: -1}, nil, "too much of its response is invalid"},
 	} {
 		n := &iapmeshv1.Node{Id: "n-one", Name: "one", State: iapmeshv1.NodeState_NODE_STATE_ACTIVE, EnrolledAt: tc.joined}
 		p := (&Check{Nodes: []*iapmeshv1.Node{n}, Aggregators: []Source{{n, tc.answer}}}).Prove(t.Context())
 		if p.OK != (tc.want == "") || !p.OK && !strings.Contains(p.Err.Error(), tc.want) {
-			t.Errorf("%s: %v, want %q", name, p.Err, tc.want)
+			t.Errorf("%s: proof error = %v, want one containing %q (empty means success)", name, p.Err, tc.want)
 		}
 	}
 }

@@ -16,14 +16,14 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// log has records in the order of their times. It knows the filters that List depends on.
-type log struct {
+// fakeAuditLog holds records in chronological order, and supports the filters that List depends on.
+type fakeAuditLog struct {
 	records  []access.Record
-	old      bool // it does not know first_events
+	old      bool // simulates an aggregator that ignores first_events
 	searches int
 }
 
-func (l *log) Search(_ context.Context, req *iapmeshv1.QueryRequest) (*access.Found, error) {
+func (l *fakeAuditLog) Search(_ context.Context, req *iapmeshv1.QueryRequest) (*access.Found, error) {
 	l.searches++
 	found := slices.DeleteFunc(slices.Clone(l.records), func(r access.Record) bool {
 		return r.IsEvent() != (req.Kind == "event") || !r.IsEvent() && req.Kind != "" && req.Kind != string(r.Kind) ||
@@ -38,9 +38,10 @@ func (l *log) Search(_ context.Context, req *iapmeshv1.QueryRequest) (*access.Fo
 	return &access.Found{Records: kept, Matches: uint64(len(found))}, nil
 }
 
-// newLog has 130 terminals at three servers. Two begin in each second, this long after their decisions.
-func newLog(after time.Duration) *log {
-	l := new(log)
+// newLog returns a log with 130 terminal recordings on three servers. Two recordings begin each second, and
+// each begins the given duration after its decision record.
+func newLog(after time.Duration) *fakeAuditLog {
+	l := new(fakeAuditLog)
 	for i := range 130 {
 		at := time.Unix(int64(10_000+i/2), 0)
 		for _, r := range []audit.Record{
@@ -56,11 +57,12 @@ func newLog(after time.Duration) *log {
 			l.records = append(l.records, access.Record{Record: r})
 		}
 	}
+
 	slices.SortStableFunc(l.records, func(a, b access.Record) int { return a.Time.Compare(b.Time) })
 	return l
 }
 
-func TestEachRecordingIsOnOnePage(t *testing.T) {
+func TestListPaginationReturnsEachRecordingOnce(t *testing.T) {
 	t.Parallel()
 	for name, c := range map[string]struct {
 		after  time.Duration
@@ -77,6 +79,7 @@ func TestEachRecordingIsOnOnePage(t *testing.T) {
 	} {
 		l := newLog(c.after)
 		l.old = c.old
+
 		var got, want []recordings.Recording
 		for i := 129; i >= 0; i-- {
 			if c.server == "" || i%3 == 1 {
@@ -85,20 +88,23 @@ func TestEachRecordingIsOnOnePage(t *testing.T) {
 					Server: fmt.Sprintf("web-%d.example.com", i%3)})
 			}
 		}
+
 		f := recordings.Filter{Server: c.server, Limit: 25}
 		for range 20 {
 			l.searches = 0
 			page, err := recordings.List(t.Context(), l, f)
 			if err != nil || len(page.Recordings) > f.Limit+1 || l.searches > 53 || c.after == 0 && l.searches > 3 {
-				t.Fatalf("%s: %v after %d searches: %v", name, err, l.searches, page)
+				t.Fatalf("%s: List: error %v after %d searches, page %v; want no error, at most Limit+1 recordings, and at most 3 searches (53 if the decisions are much older)",
+					name, err, l.searches, page)
 			}
 			got, f.To = append(got, page.Recordings...), timestamppb.New(page.Older)
 			if page.Older.IsZero() {
 				break
 			}
 		}
+
 		if diff := cmp.Diff(want, got); diff != "" {
-			t.Errorf("%s: %s", name, diff)
+			t.Errorf("%s: recordings (-want +got):\n%s", name, diff)
 		}
 	}
 }
@@ -106,18 +112,18 @@ func TestEachRecordingIsOnOnePage(t *testing.T) {
 func TestRestartsAreSearchedOnlyForUnfinishedRecordings(t *testing.T) {
 	t.Parallel()
 	began, restarted := time.Unix(100, 0), time.Unix(200, 0)
-	l := &log{records: []access.Record{
+	l := &fakeAuditLog{records: []access.Record{
 		{Record: audit.Record{Kind: audit.KindRun, Node: "steady", Time: time.Unix(50, 0)}},
 		{Record: audit.Record{Kind: audit.KindRun, Node: "killed", Time: restarted}},
 	}}
 
 	recordings.Restarts(t.Context(), l, []recordings.Recording{{Time: began, DurationMS: 1}})
 	if l.searches != 0 {
-		t.Errorf("a finished recording causes %d searches", l.searches)
+		t.Errorf("searches for a finished recording = %d, want 0", l.searches)
 	}
 
 	got := recordings.Restarts(t.Context(), l, []recordings.Recording{{Time: began, Node: "killed"}})
 	if diff := cmp.Diff(map[string]time.Time{"killed": restarted}, got); diff != "" {
-		t.Error(diff)
+		t.Errorf("restart times (-want +got):\n%s", diff)
 	}
 }

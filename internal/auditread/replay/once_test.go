@@ -11,7 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/auditread/replay"
 )
 
-// shell writes what a line editor would, and knows the transcript.
+// shell generates random terminal output like that of a line editor, and tracks the expected transcript.
 type shell struct {
 	*rand.Rand
 	pieces  []piece
@@ -48,7 +48,7 @@ func (s *shell) command(text string) {
 	s.want = append(s.want, line)
 }
 
-func TestEachLineIsWrittenOnce(t *testing.T) {
+func TestRandomShellSessionShowsEachLineOnce(t *testing.T) {
 	t.Parallel()
 	clears := []string{"\x1b[H\x1b[J", "\x1b[H\x1b[2J\x1b[3J", "\x1b[1J\x1b[H", "\x1bc",
 		"\x1b[?1049h\x1b[?1049l"}
@@ -69,31 +69,36 @@ func TestEachLineIsWrittenOnce(t *testing.T) {
 				s.want = append(s.want, text)
 			}
 		}
+
 		isWanted := map[string]bool{}
 		var got []string
 		for _, text := range s.want {
 			isWanted[text] = true
 		}
+
 		var last replay.Line
 		r := replay.New(func(l replay.Line) {
 			if l.Kind != replay.Shown {
 				return
 			}
 			if l.At < last.At {
-				t.Errorf("seed %d: %v follows %v", seed, l, last)
+				t.Errorf("seed %d: line %v comes after the later line %v, want chronological order", seed, l, last)
 			}
 			last = l
-			// A resize writes a wrapped command as it is then, also if it is edited later.
+			// A resize emits a wrapped command in its current state, even if it is edited later. Ignore those
+			// intermediate lines.
 			if isWanted[l.Text] || !strings.HasPrefix(l.Text, "$ ") {
 				got = append(got, l.Text)
 			}
 		}, nil)
+
 		for _, p := range s.pieces {
 			r.Add(p)
 		}
 		r.Finish()
+
 		if diff := cmp.Diff(s.want, got); diff != "" {
-			t.Fatalf("seed %d: %s", seed, diff)
+			t.Fatalf("seed %d: transcript (-want +got):\n%s", seed, diff)
 		}
 	}
 }

@@ -22,7 +22,7 @@ import (
 
 type piece = *transcript.Piece
 
-// event has details in pairs.
+// event returns a piece for the named event. details are alternating names and values.
 func event(name, content string, details ...string) piece {
 	r := audit.Record{Kind: audit.KindOutcome, Time: time.Unix(1, 0), Detail: map[string]string{"event": name}}
 	for pair := range slices.Chunk(details, 2) {
@@ -45,13 +45,14 @@ func after(seconds float64, p piece) piece {
 	return p
 }
 
-// cast reads what a real program has written to a terminal.
+// cast loads the terminal output of a real program from testdata/NAME.cast.
 func cast(t testing.TB, name string) []piece {
 	t.Helper()
 	data, err := os.ReadFile("testdata/" + name + ".cast")
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	pieces := []piece{resize(80, 24)}
 	for _, line := range slices.Collect(bytes.Lines(data))[1:] {
 		var at float64
@@ -64,7 +65,7 @@ func cast(t testing.TB, name string) []piece {
 	return pieces
 }
 
-// render returns the transcript as the command line writes it, without the indentation of its times.
+// render returns the transcript as the CLI prints it, without the indentation of the timestamps.
 func render(erased bool, film *replay.Film, pieces ...piece) string {
 	var out strings.Builder
 	text := &replay.Text{To: &out, Erased: erased}
@@ -77,7 +78,8 @@ func render(erased bool, film *replay.Film, pieces ...piece) string {
 	return strings.TrimSpace(strings.ReplaceAll(out.String(), "\n   ", "\n"))
 }
 
-// screens plays a film, with the classes of a text in braces after it.
+// screens plays a film and returns the text of each frame. Styled text is followed by its classes in
+// braces.
 func screens(film *replay.Film) (all []string) {
 	rows := map[int64]string{}
 	for _, frame := range film.Frames {
@@ -87,6 +89,7 @@ func screens(film *replay.Film) (all []string) {
 				rows[pair[0]] += strings.TrimSuffix(span[0]+"{"+span[1]+"}", "{}")
 			}
 		}
+
 		var screen string
 		for y := range frame[2] {
 			screen += rows[y] + "\n"
@@ -96,31 +99,33 @@ func screens(film *replay.Film) (all []string) {
 	return all
 }
 
-// Each .txt has the transcript and the last screen. UPDATE=1 writes them anew.
-func TestRealPrograms(t *testing.T) {
+// Each golden .txt file in testdata has the transcript and the last screen. UPDATE=1 regenerates the files.
+func TestRealProgramOutputMatchesGoldenFiles(t *testing.T) {
 	t.Parallel()
 	for _, name := range []string{"bash", "top", "vim"} {
 		var film replay.Film
 		got := render(false, &film, cast(t, name)...)
 		all := screens(&film)
 		got += "\n\nThe last screen:\n" + all[len(all)-1] + "\n"
+
 		if os.Getenv("UPDATE") != "" {
 			_ = os.WriteFile("testdata/"+name+".txt", []byte(got), 0o600)
 		}
 		want, _ := os.ReadFile("testdata/" + name + ".txt")
 		if diff := cmp.Diff(string(want), got); diff != "" {
-			t.Errorf("%s: %s", name, diff)
+			t.Errorf("%s: transcript and last screen (-want +got):\n%s", name, diff)
 		}
 	}
 }
 
-func TestTranscript(t *testing.T) {
+func TestTranscriptRendersTerminalSequencesAndEvents(t *testing.T) {
 	t.Parallel()
 	missing := prints("two\r\n")
 	missing.Missing = 2
+
 	for name, c := range map[string]struct {
 		pieces []piece
-		want   string // without the times, if they are all 0:00
+		want   string // expected transcript; 0:00 timestamps are omitted
 	}{
 		"a correction": {[]piece{prints("$ echo helo\b \blo wrld\b\b\b\x1b[1@o\r\n")},
 			"~ $ echo helo\n| $ echo hello world"},
@@ -175,68 +180,73 @@ func TestTranscript(t *testing.T) {
 	} {
 		got := strings.ReplaceAll(render(true, nil, c.pieces...), "0:00 ", "")
 		if diff := cmp.Diff(c.want, got); diff != "" {
-			t.Errorf("%s: %s", name, diff)
+			t.Errorf("%s: transcript (-want +got):\n%s", name, diff)
 		}
 	}
 }
 
-func TestFilm(t *testing.T) {
+func TestFilmRecordsScreensWithStylesAndCursor(t *testing.T) {
 	t.Parallel()
 	var film replay.Film
 	render(false, &film, resize(10, 2), prints("\x1b[1;34mdir"), after(0.01, prints("\x1b[m \x1b[8;31;41mx\x1b[m")),
 		after(1, prints("\r\n\x1b(0q\x1b(B\r\nb")), after(2, prints("\x1b[?1049h\x1b[7mvi")),
 		after(3, prints("\x1b[?1049l")), after(4, resize(10, 3)), after(4, prints("\r\nc")))
+
 	want := []string{"dir{f4 b} x{g1}", "─\nb", "vi{g7}", "─\nb", "─\nb\nc"}
 	if diff := cmp.Diff(want, screens(&film)); diff != "" {
-		t.Error(diff)
+		t.Errorf("screens (-want +got):\n%s", diff)
 	}
 	if got, want := film.Frames[1][:5], []int64{1000, 10, 2, 1, 1}; !slices.Equal(got, want) {
-		t.Errorf("the time, the size and the cursor are %v, want %v", got, want)
+		t.Errorf("time, size and cursor of the second frame = %v, want %v", got, want)
 	}
 }
 
-// costly are the sequences for which an emulator works most, or without end.
+// costly lists the sequences that cause a terminal emulator the most work, or unbounded work.
 var costly = []string{"\n", "x\n", "\x1b[2J", "\x1bc", "\x1b[?1049hx\n\x1b[?1049l", "x\x1b[999999999b", "x\b",
 	"\x1b[999999999I", "\x1b[999999999X", "\x1b[999999999@", "\x1b[2;999999999r\x1b[999999999S", "\u0301",
 	"\x1b[?69h\x1b[2;999s\x1b[L", "\x1b[41m\x1b[J", "\x1b]8;;link\ax", "x\by\b"}
 
-// It is not parallel, because it measures the heap.
-func TestMemoryIsBounded(t *testing.T) {
+// This test is not parallel, because it measures the heap.
+func TestRendererMemoryIsBounded(t *testing.T) {
 	heap := func() int64 {
 		var stats runtime.MemStats
 		runtime.GC()
 		runtime.ReadMemStats(&stats)
 		return int64(stats.HeapAlloc)
 	}
+
 	before := heap()
 	r := replay.New(func(l replay.Line) {
 		if strings.Contains(l.Text, "cannot be rendered") {
-			t.Error(l.Text)
+			t.Errorf("the renderer gave up with %q, want all output rendered", l.Text)
 		}
 	}, nil)
+
 	r.Add(resize(1<<30, 1<<30))
 	for _, text := range costly {
 		r.Add(prints(strings.Repeat(text, 3)))
 	}
 	r.Add(prints("\x1b]52;" + strings.Repeat("x", 1<<16)))
+
 	if held := heap() - before; held > 32<<20 {
-		t.Errorf("the renderer holds %d bytes", held)
+		t.Errorf("heap held by the renderer = %d bytes, want at most 32 MiB", held)
 	}
 	r.Finish()
 }
 
-func TestHalt(t *testing.T) {
+func TestHaltStopsRenderingAndReportsSkippedBytes(t *testing.T) {
 	t.Parallel()
 	var got []string
 	r := replay.New(func(l replay.Line) { got = append(got, l.Text) }, nil)
 	r.Halt = func() bool { return len(got) > 0 }
 	r.Add(prints("a\x1b[2J" + strings.Repeat("\n", 8187)))
 	if want := []string{"a", "8128 bytes of output are not rendered here"}; !slices.Equal(got, want) {
-		t.Errorf("got %q, want %q", got, want)
+		t.Errorf("lines = %q, want %q", got, want)
 	}
 }
 
-// words stand for the bytes from 0x90 on, so that the fuzzer soon finds whole sequences.
+// words are the sequences that expand substitutes for bytes from 0x90 up, so that the fuzzer quickly finds
+// whole escape sequences.
 var words = slices.Concat(costly, strings.Split("日|\r|\b|\t|abcde|\x1b7|\x1b8|\x1bM|\x1bP|\x1b(0", "|"),
 	strings.Fields(strings.ReplaceAll("^A ^B ^C ^D ^H ^2;2H ^99;99H ^J ^1J ^K ^1K ^2K ^L ^2L ^M ^2M ^P ^2P ^@ ^2@ ^S ^T "+
 		"^X ^2X ^2;3r ^1;2r ^r ^4h ^4l ^?7l ^?7h ^?1049h ^?1049l ^38;5;9;7m ^Z ^3g", "^", "\x1b[")))
@@ -253,12 +263,14 @@ func expand(text string) string {
 	return string(out)
 }
 
-// FuzzRender prints a letter between any bytes. The transcript must have it, whatever comes after.
+// FuzzRender prints a letter between arbitrary bytes. The transcript must contain the letter, whatever
+// follows it.
 func FuzzRender(f *testing.F) {
 	for _, text := range costly {
 		f.Add(uint8(9), uint8(3), uint8(4), text, text)
 	}
 	f.Add(uint8(5), uint8(4), uint8(2), "日本\x1b[2;3r\x1b7\x1b[4h", "\b\x1b[P\x1b[@\x1bM\x1b[M\x1b8\x1b[1J\x1b[T")
+
 	f.Fuzz(func(t *testing.T, columns, rows, later uint8, before, rest string) {
 		before, rest = expand(before), expand(rest)
 		for _, letter := range []string{"Ω", "語"} {
@@ -268,12 +280,13 @@ func FuzzRender(f *testing.F) {
 				after(1, prints(rest[:half]+"\x00")), after(3, resize(int(later%20), int(rows%8+later/128))),
 				after(3, prints(rest[half:]+"\x00")))
 			if !strings.Contains(got, letter) || strings.Contains(got, "cannot be rendered") {
-				t.Errorf("%s is lost: %q", letter, got)
+				t.Errorf("transcript lacks the letter %s or reports a rendering failure: %q", letter, got)
 			}
+
 			got += strings.Join(screens(&film), "\n")
-			steers := func(r rune) bool { return !unicode.IsGraphic(r) && r != '\n' && r != '\t' }
-			if strings.ContainsFunc(got, steers) || !utf8.ValidString(got) {
-				t.Errorf("not text: %q", got)
+			isControl := func(r rune) bool { return !unicode.IsGraphic(r) && r != '\n' && r != '\t' }
+			if strings.ContainsFunc(got, isControl) || !utf8.ValidString(got) {
+				t.Errorf("output has control characters or invalid UTF-8, want plain text: %q", got)
 			}
 		}
 	})

@@ -9,8 +9,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/auditread/replay"
 )
 
-// The sequences are those of bash 5.2, on a screen of 10 columns.
-func TestACommandThatLosesARowReadsAsItRan(t *testing.T) {
+// The escape sequences are what bash 5.2 sends on a screen that is 10 columns wide.
+func TestShortenedWrappedCommandIsShownAsExecuted(t *testing.T) {
 	t.Parallel()
 	const (
 		up        = "\x1b[A"
@@ -20,8 +20,9 @@ func TestACommandThatLosesARowReadsAsItRan(t *testing.T) {
 		enter     = "\r\n"
 	)
 	column := func(x int) string { return "\r" + strings.Repeat("\x1b[C", x) }
-	// shorten takes a line of two rows back to x characters.
+	// shorten returns the sequence that shortens a two-row line to x characters.
 	shorten := func(x int) string { return up + column(x) + erase + eraseNext + up + column(x) }
+
 	for name, c := range map[string]struct{ output, want []string }{
 		"backspace": {
 			[]string{"$ rm a b c d", backspace, "\r" + erase, shorten(9), backspace, backspace, enter},
@@ -61,13 +62,15 @@ func TestACommandThatLosesARowReadsAsItRan(t *testing.T) {
 					got = append(got, l.Text)
 				}
 			}, nil)
+
 			r.Add(resize(10, 6))
 			for i, text := range c.output {
 				r.Add(after(float64(3*i), prints(text)))
 			}
 			r.Finish()
+
 			if diff := cmp.Diff(c.want, got); diff != "" {
-				t.Error(diff)
+				t.Errorf("shown lines (-want +got):\n%s", diff)
 			}
 		})
 	}

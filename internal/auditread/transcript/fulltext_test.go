@@ -10,7 +10,7 @@ import (
 
 func TestFullTextFollowsItsStatement(t *testing.T) {
 	t.Parallel()
-	source := has(
+	source := aggregatorWith(
 		piece(1, "statement", "", "masked", "true", "sql", "DO '*'", "account", "reader"),
 		piece(2, "full_text", "DO ", "statement", "1"),
 		piece(3, "full_text", "'x'", "statement", "1"),
@@ -23,6 +23,6 @@ func TestFullTextFollowsItsStatement(t *testing.T) {
 	const want = `[iapmesh: statement masked="true" sql="DO '*'"]` + "\n" +
 		`[iapmesh: full_text statement="1"]` + "\nDO 'x'"
 	if err != nil || text.String() != want {
-		t.Errorf("got %q: %v", text.String(), err)
+		t.Errorf("transcript = %q (error: %v), want %q", text.String(), err, want)
 	}
 }

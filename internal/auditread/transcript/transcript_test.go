@@ -22,7 +22,7 @@ import (
 
 type event = *iapmeshv1.ReadRecordingResponse
 
-// aggregator answers with these events, and then with err.
+// aggregator is a fake aggregator that streams the given events, followed by err or io.EOF.
 type aggregator struct {
 	grpc.ClientStream
 	events []event
@@ -44,9 +44,10 @@ func (a *aggregator) Recv() (event, error) {
 	return next, nil
 }
 
-func has(events ...event) *aggregator { return &aggregator{events: events} }
+func aggregatorWith(events ...event) *aggregator { return &aggregator{events: events} }
 
-// piece n comes after n half seconds. details are pairs.
+// piece returns piece number n, with a timestamp of n half seconds. details are alternating names and
+// values.
 func piece(n int, name, content string, details ...string) event {
 	r := audit.Record{Kind: audit.KindOutcome, RequestID: "4f1c20b7", Time: time.UnixMilli(int64(500 * n)),
 		Detail: map[string]string{"event": name, "piece": fmt.Sprint(n)}}
@@ -72,6 +73,7 @@ func write(to func(io.Writer) *transcript.Writer, aggregators ...*aggregator) (s
 	for i, a := range aggregators {
 		sources = append(sources, transcript.Source{Name: fmt.Sprint("agg-", i), Client: a})
 	}
+
 	var text strings.Builder
 	w := to(&text)
 	result, err := transcript.Read(context.Background(), sources, new(iapmeshv1.ReadRecordingRequest), w.Add)
@@ -82,11 +84,12 @@ func write(to func(io.Writer) *transcript.Writer, aggregators ...*aggregator) (s
 	return text.String(), result.Incomplete, err
 }
 
-func TestCast(t *testing.T) {
+func TestCastWriterProducesAsciicast(t *testing.T) {
 	t.Parallel()
-	got, _, err := write(transcript.NewCast, has(piece(1, "resize", "", "columns", "100", "rows", "99999"),
+	got, _, err := write(transcript.NewCast, aggregatorWith(piece(1, "resize", "", "columns", "100", "rows", "99999"),
 		out(2, "\x1b[1m\xe2\x82"), out(3, "\xac\xff😀\n"), piece(4, "output", "a\n"),
 		piece(5, "command", "", "command", "sh"), piece(6, "input", "id\n"), out(7, "[iapmesh: x]"), end(8)))
+
 	const want = `{"version":2,"width":100,"height":1000,"timestamp":0}
 [0.000000,"r","100x1000"]
 [0.500000,"o","\u001b[1m"]
@@ -99,57 +102,59 @@ func TestCast(t *testing.T) {
 [3.000000,"o","[iapmesh: x]"]
 `
 	if got != want || err != nil {
-		t.Errorf("%v:\n%s", err, got)
+		t.Errorf("asciicast differs from the expected one (error: %v); got:\n%s", err, got)
 	}
 }
 
-func TestText(t *testing.T) {
+func TestTextWriterEscapesOutputAndNotesMissingPieces(t *testing.T) {
 	t.Parallel()
 	stripped := func(e event) { e.Record = audit.WithoutContent(e.Record) }
 	const one = "[iapmesh: The recording is not complete: 1 piece is missing.]\n"
 	for name, c := range map[string]struct {
 		from    []*aggregator
-		want    string // the beginning
+		want    string // expected prefix of the text
 		missing bool
 	}{
-		"escaped": {from: []*aggregator{has(out(1, "<b>\x1b]0;\u009b\u202e\xff\rü\r"), out(2, "\n\xe2"), end(3))},
+		"escaped": {from: []*aggregator{aggregatorWith(out(1, "<b>\x1b]0;\u009b\u202e\xff\rü\r"), out(2, "\n\xe2"), end(3))},
 			want: `<b>\x1b]0;\u009b\u202e\xff\rü` + "\n" + `\xe2` + "\n"},
-		"copies and parts": {from: []*aggregator{has(out(1, "a"), changed(out(2, "b"), stripped)),
-			has(out(2, "b"), out(3, "c"), out(2, "b"), end(4))}, want: "abc\n"},
-		"a gap": {from: []*aggregator{has(out(1, "a"), out(3, "c"), end(4))}, missing: true,
+		"copies and parts": {from: []*aggregator{aggregatorWith(out(1, "a"), changed(out(2, "b"), stripped)),
+			aggregatorWith(out(2, "b"), out(3, "c"), out(2, "b"), end(4))}, want: "abc\n"},
+		"a gap": {from: []*aggregator{aggregatorWith(out(1, "a"), out(3, "c"), end(4))}, missing: true,
 			want: "a\n[iapmesh: 1 piece is missing]\nc\n" + one},
-		"no beginning": {from: []*aggregator{has(end(3))}, missing: true, want: "[iapmesh: 2 pieces are missing]\n"},
-		"content was removed": {from: []*aggregator{has(changed(out(1, "a"), stripped), end(2))}, missing: true,
+		"no beginning": {from: []*aggregator{aggregatorWith(end(3))}, missing: true, want: "[iapmesh: 2 pieces are missing]\n"},
+		"content was removed": {from: []*aggregator{aggregatorWith(changed(out(1, "a"), stripped), end(2))}, missing: true,
 			want: "[iapmesh: 1 piece is missing]\n" + one},
-		"no end": {from: []*aggregator{has(out(1, "a"))}, want: "a\n[iapmesh: The end of the recording is missing"},
-		"other events": {from: []*aggregator{has(piece(1, "command", "", "text", "ls\n"), piece(2, "cut", ""), end(3))},
+		"no end": {from: []*aggregator{aggregatorWith(out(1, "a"))}, want: "a\n[iapmesh: The end of the recording is missing"},
+		"other events": {from: []*aggregator{aggregatorWith(piece(1, "command", "", "text", "ls\n"), piece(2, "cut", ""), end(3))},
 			want: "[iapmesh: command text=\"ls\\n\"]\n[iapmesh: the rest was not recorded]\n"},
-		"like a note": {from: []*aggregator{has(out(1, "[iapmesh: a]\n[\u0456apmesh: b]\n\u034f[c]\n\uff3bd]\n  [iap"),
+		"like a note": {from: []*aggregator{aggregatorWith(out(1, "[iapmesh: a]\n[\u0456apmesh: b]\n\u034f[c]\n\uff3bd]\n  [iap"),
 			out(2, "mesh: e] [f]:"), end(3))},
 			want: "\\[iapmesh\\: a]\n\\[\u0456apmesh: b]\n\u034f\\[c]\n\\\uff3bd]\n  [iapmesh\\: e] [f]:\n"},
-		"input": {from: []*aggregator{has(piece(1, "input", "a", "channel", "1"), piece(2, "input", "b", "channel", "1"),
+		"input": {from: []*aggregator{aggregatorWith(piece(1, "input", "a", "channel", "1"), piece(2, "input", "b", "channel", "1"),
 			out(3, "c"), piece(4, "input", "d", "channel", "2"), piece(5, "cut", "", "of", "input"), out(6, "e"), end(7))},
 			want: "[iapmesh: input channel=\"1\"]\nab\n[iapmesh: output]\nc\n[iapmesh: input channel=\"2\"]\nd\n" +
 				"[iapmesh: the rest of the input was not recorded]\ne\n"},
-		"another node": {from: []*aggregator{has(out(1, "a"), changed(out(2, "x"), func(e event) { e.Id = "px-2/run/2" }),
+		"another node": {from: []*aggregator{aggregatorWith(out(1, "a"), changed(out(2, "x"), func(e event) { e.Id = "px-2/run/2" }),
 			out(2, "b"), end(3))}, want: "ab\n" + `[iapmesh: Showing the events of request "4f1c20b7" at node "px-1".`},
 		"an answer breaks off": {from: []*aggregator{{events: []event{out(1, "a")}, err: io.ErrClosedPipe}},
 			missing: true, want: "a\n[iapmesh: The end"},
-		"an aggregator is down": {from: []*aggregator{has(end(1)), {err: io.ErrClosedPipe}},
+		"an aggregator is down": {from: []*aggregator{aggregatorWith(end(1)), {err: io.ErrClosedPipe}},
 			want: "[iapmesh: More pieces may be on an aggregator that could not be read completely: aggregator agg-1"},
 	} {
 		got, missing, err := write(transcript.NewText, c.from...)
 		if !strings.HasPrefix(got, c.want) || missing != c.missing || err != nil {
-			t.Errorf("%s: incomplete: %t, %v:\n%s", name, missing, err, got)
+			t.Errorf("%s: incomplete = %t, error = %v, text:\n%s\nwant incomplete = %v, no error, and the prefix %q",
+				name, missing, err, got, c.missing, c.want)
 		}
 	}
-	if _, _, err := write(transcript.NewText, has()); !fault.Is(err, fault.NotFound) {
-		t.Errorf("without events: %v", err)
+
+	if _, _, err := write(transcript.NewText, aggregatorWith()); !fault.Is(err, fault.NotFound) {
+		t.Errorf("reading a recording without events: got error %v, want NotFound", err)
 	}
 }
 
-// However bytes are cut into pieces, the result is the same, and nothing in it steers a terminal or
-// passes for a note.
+// The output must not depend on how the bytes are split into pieces. It must contain no terminal control
+// characters, and nothing that could be mistaken for an iapmesh note.
 func FuzzWrite(f *testing.F) {
 	f.Add("a\n[iap", "mesh: end]")
 	f.Add("a\r", "\n\xf0\x9f")
@@ -158,9 +163,11 @@ func FuzzWrite(f *testing.F) {
 		if len(a)+len(b) > audit.MaxContent || a == "" || b == "" {
 			return
 		}
-		text, _, _ := write(transcript.NewText, has(out(1, a), out(2, b), end(3)))
-		whole, _, _ := write(transcript.NewText, has(out(1, a+b), end(2)))
-		cast, _, _ := write(transcript.NewCast, has(out(1, a), out(2, b), end(3)))
+
+		text, _, _ := write(transcript.NewText, aggregatorWith(out(1, a), out(2, b), end(3)))
+		whole, _, _ := write(transcript.NewText, aggregatorWith(out(1, a+b), end(2)))
+		cast, _, _ := write(transcript.NewCast, aggregatorWith(out(1, a), out(2, b), end(3)))
+
 		played := ""
 		for _, line := range strings.Split(strings.TrimSpace(cast), "\n")[1:] {
 			var at float64
@@ -170,11 +177,13 @@ func FuzzWrite(f *testing.F) {
 			}
 			played += data
 		}
-		steers := func(r rune) bool { return unicode.IsControl(r) && r != '\n' && r != '\t' }
+
+		isControl := func(r rune) bool { return unicode.IsControl(r) && r != '\n' && r != '\t' }
 		if text != whole || played != string([]rune(a+b)) || !utf8.ValidString(text+cast) ||
-			strings.ContainsFunc(text+cast, steers) || strings.Contains("\n"+text, "\n[") ||
+			strings.ContainsFunc(text+cast, isControl) || strings.Contains("\n"+text, "\n[") ||
 			strings.Contains(text, "[iapmesh:") {
-			t.Errorf("%q, %q", text, cast)
+			t.Errorf("text = %q, cast = %q; want output that is independent of the split, valid UTF-8, and free of control characters and fake notes",
+				text, cast)
 		}
 	})
 }

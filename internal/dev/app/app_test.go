@@ -26,7 +26,7 @@ func serve(t *testing.T, h http.Handler) *httptest.Server {
 	return s
 }
 
-// send returns an answer with its body read.
+// send sends a request and returns the response and its body.
 func send(t *testing.T, r *http.Request) (*http.Response, string) {
 	t.Helper()
 	answer, err := http.DefaultClient.Do(r.WithContext(t.Context()))
@@ -50,52 +50,58 @@ func request(t *testing.T, method, url string, body io.Reader) *http.Request {
 	return r
 }
 
-func TestEchoShowsWhatReachedIt(t *testing.T) {
+func TestEchoReportsRequestDetails(t *testing.T) {
 	t.Parallel()
 	s := serve(t, app.NewEcho(app.Config{Region: "eu-west"}))
 	r := request(t, http.MethodPatch, s.URL+"/a//b/../c%2Fd?x=1&x=2", strings.NewReader("twelve bytes"))
 	r.Host = "echo.localhost"
 	r.Header.Set("X-Custom", "yes")
 	r.Header.Set(app.RegionHeader, "us-east")
+
 	answer, body := send(t, r)
 	var e app.Echo
 	if err := json.Unmarshal([]byte(body), &e); err != nil {
-		t.Fatalf("%d %s: %v", answer.StatusCode, body, err)
+		t.Fatalf("decode the echo response (status %d, body %s): %v", answer.StatusCode, body, err)
 	}
+
 	if e.Method != "PATCH" || e.Path != "/a//b/../c/d" ||
 		!strings.HasSuffix(e.RequestURI, "/a//b/../c%2Fd?x=1&x=2") ||
 		len(e.Query["x"]) != 2 || e.Headers.Get("X-Custom") != "yes" || e.BodyBytes != 12 ||
 		e.Host != "echo.localhost" ||
 		e.Region != "eu-west" || e.ServedBy != "us-east" || e.Remote == "" || e.Verified || e.Reason == "" {
-		t.Errorf("echo: %s", body)
+		t.Errorf("echo response = %s, want it to mirror the request's method, path, query, headers, body size, host and regions, as unverified",
+			body)
 	}
 }
 
-func TestEchoAnswersAsItIsTold(t *testing.T) {
+func TestEchoHonorsStatusDelayAndBytesParameters(t *testing.T) {
 	t.Parallel()
 	s := serve(t, app.NewEcho(app.Config{}))
 	began := time.Now()
 	answer, body := send(t, request(t, http.MethodGet, s.URL+"/?status=418&delay=30ms&bytes=100000", nil))
 	if answer.StatusCode != http.StatusTeapot || len(body) != 100_000 ||
 		time.Since(began) < 30*time.Millisecond {
-		t.Errorf("status %d, %d bytes after %v", answer.StatusCode, len(body), time.Since(began))
+		t.Errorf("got status %d and %d bytes after %v, want 418 and 100000 bytes after at least 30ms",
+			answer.StatusCode, len(body), time.Since(began))
 	}
+
 	for _, query := range []string{"status=99", "status=600", "status=x", "delay=2h", "delay=-1s", "bytes=-1",
 		"bytes=999999999999"} {
 		if answer, _ := send(t, request(t, http.MethodGet, s.URL+"/?"+query,
 			nil)); answer.StatusCode != http.StatusBadRequest {
-			t.Errorf("%s: status %d", query, answer.StatusCode)
+			t.Errorf("status for the invalid query %s = %d, want 400", query, answer.StatusCode)
 		}
 	}
 }
 
-func TestPagesGreetTheVerifiedUserOnly(t *testing.T) {
+func TestPagesGreetOnlyVerifiedUsers(t *testing.T) {
 	t.Parallel()
 	now := time.Now()
-	m := newMint(t)
+	m := newFakeJWKS(t)
 	tk := goodToken(m.announce("k1"), now)
 	tk.claims["name"] = "Ana <script>"
 	assertion := tk.sign(t)
+
 	for _, test := range []struct {
 		name      string
 		app       http.Handler
@@ -118,14 +124,16 @@ func TestPagesGreetTheVerifiedUserOnly(t *testing.T) {
 		r := request(t, http.MethodGet, serve(t, test.app).URL+test.path, nil)
 		r.Header.Set("Accept", "text/html,*/*;q=0.8")
 		r.Header.Set(app.RegionHeader, "us-east")
-		r.Header.Set("X-Forwarded-Email", "root@example.com") // believed by nobody
+		r.Header.Set("X-Forwarded-Email", "root@example.com") // the applications must not trust this header
 		if test.assertion != "" {
 			r.Header.Set(app.AssertionHeader, test.assertion)
 		}
+
 		answer, body := send(t, r)
 		if answer.StatusCode != test.status || strings.Contains(body, "<script") ||
 			strings.Contains(body, "root@example.com") {
-			t.Errorf("%s: %d %s", test.name, answer.StatusCode, body)
+			t.Errorf("%s: status = %d, want %v and a page without scripts or the forwarded email: %s",
+				test.name, answer.StatusCode, test.status, body)
 		}
 		for _, want := range test.want {
 			if !strings.Contains(body, want) {
@@ -133,34 +141,36 @@ func TestPagesGreetTheVerifiedUserOnly(t *testing.T) {
 			}
 		}
 		if policy := answer.Header.Get("Content-Security-Policy"); !strings.Contains(policy, "default-src 'none'") {
-			t.Errorf("%s: policy %q", test.name, policy)
+			t.Errorf("%s: Content-Security-Policy = %q, want default-src 'none'", test.name, policy)
 		}
 	}
 }
 
-func TestBillingAsData(t *testing.T) {
+func TestBillingReturnsJSONInvoiceOnlyWithAssertion(t *testing.T) {
 	t.Parallel()
 	now := time.Now()
-	m := newMint(t)
+	m := newFakeJWKS(t)
 	key := m.announce("k1")
 	s := serve(t, app.NewBilling(m.config()))
+
 	r := request(t, http.MethodGet, s.URL, nil)
 	answer, body := send(t, r)
 	if answer.StatusCode != http.StatusUnauthorized ||
 		answer.Header.Get("Content-Type") != "application/problem+json" {
-		t.Errorf("without assertion: %d %s", answer.StatusCode, body)
+		t.Errorf("without an assertion: status = %d, want 401 with application/problem+json: %s", answer.StatusCode, body)
 	}
+
 	r.Header.Set(app.AssertionHeader, goodToken(key, now).sign(t))
 	_, body = send(t, r)
 	var invoice app.Invoice
 	if err := json.Unmarshal([]byte(body), &invoice); err != nil || invoice.User != "ana@example.com" ||
 		invoice.Total != 68_100 ||
 		len(invoice.Groups) != 1 || invoice.Groups[0] != "dev/engineering" {
-		t.Errorf("invoice %s, error %v", body, err)
+		t.Errorf("invoice = %s (error: %v), want a total of 68100 for ana@example.com in dev/engineering", body, err)
 	}
 }
 
-func TestWebSocketReturnsMessages(t *testing.T) {
+func TestWebSocketEchoesMessagesForAllowedOrigins(t *testing.T) {
 	t.Parallel()
 	s := serve(t, app.NewEcho(app.Config{Origins: []string{"app.example.com"}}))
 	dial := func(origin string) (*websocket.Conn, *http.Response, error) {
@@ -170,11 +180,12 @@ func TestWebSocketReturnsMessages(t *testing.T) {
 		}
 		return websocket.Dial(t.Context(), s.URL+"/ws", &websocket.DialOptions{HTTPHeader: header})
 	}
+
 	for _, origin := range []string{"", "https://echo.localhost:18443", "https://echo.localhost",
 		"https://app.example.com", s.URL} {
 		conn, _, err := dial(origin)
 		if err != nil {
-			t.Fatalf("origin %q: %v", origin, err)
+			t.Fatalf("dial with the allowed origin %q: %v", origin, err)
 		}
 		for _, kind := range []websocket.MessageType{websocket.MessageText, websocket.MessageBinary} {
 			sent := bytes.Repeat([]byte("x"), 10_000)
@@ -183,32 +194,35 @@ func TestWebSocketReturnsMessages(t *testing.T) {
 			}
 			got, message, err := conn.Read(t.Context())
 			if err != nil || got != kind || !bytes.Equal(message, sent) {
-				t.Errorf("origin %q: sent %v, got %v of %d bytes, error %v", origin, kind, got, len(message), err)
+				t.Errorf("origin %q: sent a %v, got a %v of %d bytes (error: %v), want the same message back",
+					origin, kind, got, len(message), err)
 			}
 		}
-		// It waits 5 s, which a busy machine may take.
+		// Close waits at most 5 seconds for the handshake, which a busy machine may exceed.
 		if err := conn.Close(websocket.StatusNormalClosure, ""); err != nil &&
 			!errors.Is(err, context.DeadlineExceeded) {
 			t.Errorf("origin %q: close: %v", origin, err)
 		}
 	}
+
 	for _, origin := range []string{"https://evil.example.com", "https://localhost.evil.com",
 		"https://echo.localhost.evil.com"} {
 		if _, answer, err := dial(origin); err == nil || answer.StatusCode != http.StatusForbidden {
-			t.Errorf("origin %q: error %v", origin, err)
+			t.Errorf("dial with the foreign origin %q: got error %v, want status 403", origin, err)
 		}
 	}
 }
 
-func TestEventsStream(t *testing.T) {
+func TestServerSentEventsAreStreamedAsSent(t *testing.T) {
 	t.Parallel()
 	s := serve(t, app.NewEcho(app.Config{}))
 	answer, body := send(t, request(t, http.MethodGet, s.URL+"/sse?interval=1ms&count=3", nil))
 	if answer.Header.Get("Content-Type") != "text/event-stream" || strings.Count(body, "event: tick\n") != 3 ||
 		!strings.Contains(body, "id: 3\nevent: tick\ndata: {\"n\":3,") || !strings.HasSuffix(body, "\n\n") {
-		t.Errorf("events:\n%s", body)
+		t.Errorf("want a text/event-stream with 3 tick events, got:\n%s", body)
 	}
-	// Each tick arrives when it is sent, not with the end, which never comes here.
+
+	// Each tick must arrive when it is sent, and not be buffered until the end: this stream never ends.
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	stream, err := http.DefaultClient.Do(request(t, http.MethodGet, s.URL+"/sse?interval=5ms",
@@ -225,20 +239,21 @@ func TestEventsStream(t *testing.T) {
 		if data, ok := strings.CutPrefix(lines.Text(), "data: "); ok {
 			var tick app.Tick
 			if err := json.Unmarshal([]byte(data), &tick); err != nil || tick.N != n {
-				t.Errorf("tick %d: %s, error %v", n, data, err)
+				t.Errorf("want tick number %d, got the event %s (error: %v)", n, data, err)
 			}
 			n++
 		}
 	}
+
 	for _, query := range []string{"interval=x", "count=-1", "interval=2h"} {
 		if answer, _ := send(t, request(t, http.MethodGet, s.URL+"/sse?"+query,
 			nil)); answer.StatusCode != http.StatusBadRequest {
-			t.Errorf("%s: status %d", query, answer.StatusCode)
+			t.Errorf("status for the invalid query %s = %d, want 400", query, answer.StatusCode)
 		}
 	}
 }
 
-func TestUploadIsReadAsItArrives(t *testing.T) {
+func TestUploadIsStreamedAndRateLimited(t *testing.T) {
 	t.Parallel()
 	s := serve(t, app.NewEcho(app.Config{}))
 	body := bytes.Repeat([]byte("0123456789"), 50_000)
@@ -248,10 +263,10 @@ func TestUploadIsReadAsItArrives(t *testing.T) {
 	var last app.Upload
 	if err := json.Unmarshal([]byte(answer), &last); err != nil || !last.Done || last.Bytes != 500_000 ||
 		last.SHA256 != hex.EncodeToString(sum[:]) {
-		t.Errorf("answer %s, error %v", answer, err)
+		t.Errorf("upload response = %s (error: %v), want done with 500000 bytes and the body's SHA-256", answer, err)
 	}
 
-	// The second half is sent only once the application has told of the first.
+	// Send the second half only after the application has reported progress on the first.
 	reader, writer := io.Pipe()
 	defer writer.Close()
 	written := make(chan error, 1)
@@ -261,14 +276,17 @@ func TestUploadIsReadAsItArrives(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer stream.Body.Close()
+
 	lines := json.NewDecoder(stream.Body)
 	var first app.Upload
 	if err := lines.Decode(&first); err != nil || first.Done || first.Bytes < 100_000 || first.Bytes > 250_000 {
-		t.Fatalf("progress %+v, error %v", first, err)
+		t.Fatalf("first progress report = %+v (error: %v), want an unfinished upload of 100000 to 250000 bytes", first, err)
 	}
+
 	if err := <-written; err != nil {
 		t.Fatal(err)
 	}
+
 	go func() { _, err := writer.Write(body[250_000:]); writer.Close(); written <- err }()
 	for last = (app.Upload{}); !last.Done; {
 		if err := lines.Decode(&last); err != nil {
@@ -276,12 +294,12 @@ func TestUploadIsReadAsItArrives(t *testing.T) {
 		}
 	}
 	if err := <-written; err != nil || last.Bytes != 500_000 || last.SHA256 != hex.EncodeToString(sum[:]) {
-		t.Errorf("end %+v, error %v", last, err)
+		t.Errorf("final progress report = %+v (error: %v), want 500000 bytes and the body's SHA-256", last, err)
 	}
 
 	began := time.Now()
 	send(t, request(t, http.MethodPost, s.URL+"/upload?rate=100000", bytes.NewReader(body[:20_000])))
-	if took := time.Since(began); took < 80*time.Millisecond { // the first 10,000 bytes are free
-		t.Errorf("20,000 bytes at 100,000/s took %v", took)
+	if took := time.Since(began); took < 80*time.Millisecond { // the first 10,000 bytes are not throttled
+		t.Errorf("uploading 20,000 bytes at 100,000 bytes/s took %v, want at least 80ms", took)
 	}
 }

@@ -8,13 +8,14 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev/ca"
 )
 
-func TestSignaturesHaveTheFullWidthThatWineNeeds(t *testing.T) {
+func TestSignatureIntegersAreFullWidthForWine(t *testing.T) {
 	t.Parallel()
 	a, err := ca.Open(t.TempDir())
 	if err != nil {
 		t.Fatal(err)
 	}
-	for range 600 { // by chance, one in 128 would be short
+
+	for range 600 { // by chance, one signature in 128 would have a short integer
 		leaf, err := a.Leaf("localhost")
 		if err != nil {
 			t.Fatal(err)
@@ -24,7 +25,7 @@ func TestSignaturesHaveTheFullWidthThatWineNeeds(t *testing.T) {
 			t.Fatal(err)
 		}
 		if r, s := len(signature.R.Bytes()), len(signature.S.Bytes()); r != 32 || s != 32 {
-			t.Fatalf("r has %d bytes, and s has %d", r, s)
+			t.Fatalf("signature has r of %d bytes and s of %d bytes, want 32 each", r, s)
 		}
 	}
 }

@@ -20,15 +20,15 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev/idp"
 )
 
-// testMesh is a provider and a relying party that run, and a browser that trusts both.
+// testSetup is a running provider and relying party, and a browser that trusts both.
 type testSetup struct {
 	t        *testing.T
 	provider *idp.Provider
 	browser  *dev.Browser
-	client   *http.Client // the relying party's
+	client   *http.Client // the relying party's HTTP client
 	oauth    oauth2.Config
 	oidc     *oidc.Provider
-	clock    *atomic.Int64 // seconds that the provider's clock is ahead
+	clock    *atomic.Int64 // seconds by which the provider's clock is ahead
 }
 
 func start(t *testing.T, change func(*idp.Config)) *testSetup {
@@ -41,6 +41,7 @@ func start(t *testing.T, change func(*idp.Config)) *testSetup {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	serve := func(h http.Handler) *httptest.Server {
 		s := httptest.NewUnstartedServer(h)
 		s.TLS = &tls.Config{Certificates: []tls.Certificate{leaf}}
@@ -48,7 +49,8 @@ func start(t *testing.T, change func(*idp.Config)) *testSetup {
 		t.Cleanup(s.Close)
 		return s
 	}
-	// The relying party's callback shows what it was sent.
+
+	// The relying party's callback echoes its query string.
 	party := serve(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		_,
 			_ = io.WriteString(w, r.URL.RawQuery)
@@ -76,8 +78,10 @@ func start(t *testing.T, change func(*idp.Config)) *testSetup {
 	if setup.provider, err = idp.New(config); err != nil {
 		t.Fatal(err)
 	}
+
 	h := setup.provider.Handler()
 	handler.Store(&h)
+
 	setup.browser = dev.NewBrowser(dev.Config{CA: authority.Pool()})
 	setup.client = dev.Client(dev.Config{CA: authority.Pool(), NoRedirects: true})
 	t.Cleanup(setup.browser.Client.CloseIdleConnections)
@@ -85,6 +89,7 @@ func start(t *testing.T, change func(*idp.Config)) *testSetup {
 	if setup.oidc, err = oidc.NewProvider(oidc.ClientContext(t.Context(), setup.client), server.URL); err != nil {
 		t.Fatal(err)
 	}
+
 	setup.oauth = oauth2.Config{
 		ClientID: config.ClientID, ClientSecret: config.ClientSecret, RedirectURL: redirect,
 		Endpoint: setup.oidc.Endpoint(),
@@ -99,7 +104,7 @@ func (setup *testSetup) password(username string) string {
 			return u.Password
 		}
 	}
-	setup.t.Fatalf("no user %s", username)
+	setup.t.Fatalf("the provider has no user %s", username)
 	return ""
 }
 
@@ -114,19 +119,22 @@ func (setup *testSetup) authorizeURL(options ...oauth2.AuthCodeOption) string {
 		oidc.Nonce("the nonce"))...)
 }
 
-// arrived is the query with which a browser came to the callback.
-func (setup *testSetup) arrived(page *http.Response, err error) url.Values {
+// callbackQuery checks that the browser ended at the callback, and returns the callback's query.
+func (setup *testSetup) callbackQuery(page *http.Response, err error) url.Values {
 	setup.t.Helper()
 	if err != nil {
 		setup.t.Fatal(err)
 	}
+
 	body, err := io.ReadAll(page.Body)
 	if err != nil {
 		setup.t.Fatal(err)
 	}
 	if page.Request.URL.Path != "/.iapmesh/callback" {
-		setup.t.Fatalf("arrived at %s with %d: %s", page.Request.URL, page.StatusCode, body)
+		setup.t.Fatalf("the browser ended at %s with status %d, want the callback: %s",
+			page.Request.URL, page.StatusCode, body)
 	}
+
 	query, err := url.ParseQuery(string(body))
 	if err != nil {
 		setup.t.Fatal(err)
@@ -151,17 +159,20 @@ func (setup *testSetup) exchange(code string) (claims, *oauth2.Token) {
 	if err != nil {
 		setup.t.Fatal(err)
 	}
+
 	raw, _ := token.Extra("id_token").(string)
 	verified, err := setup.oidc.Verifier(&oidc.Config{ClientID: setup.oauth.ClientID}).Verify(setup.ctx(), raw)
 	if err != nil {
 		setup.t.Fatal(err)
 	}
+
 	if verified.Nonce != "the nonce" {
-		setup.t.Errorf("nonce %q", verified.Nonce)
+		setup.t.Errorf("nonce = %q, want \"the nonce\"", verified.Nonce)
 	}
 	if err := verified.VerifyAccessToken(token.AccessToken); err != nil {
 		setup.t.Error(err)
 	}
+
 	var c claims
 	if err := verified.Claims(&c); err != nil {
 		setup.t.Fatal(err)

@@ -20,8 +20,9 @@ import (
 	"github.com/iapmesh/iapmesh/node"
 )
 
-// base is a free base port, apart from those of test binaries that run at once.
-func base(t *testing.T) int {
+// freeBasePort returns a free base port. The search starts at an offset that depends on the process ID, to
+// avoid concurrent test binaries.
+func freeBasePort(t *testing.T) int {
 	t.Helper()
 	base, err := mesh.FreeBasePort(26000 + os.Getpid()%30*100)
 	if err != nil {
@@ -30,12 +31,13 @@ func base(t *testing.T) int {
 	return base
 }
 
-// stillborn is a mesh whose nodes end at once: what is done before they run is all there.
-func stillborn(t *testing.T, dir string, port int) error {
+// runWithFailingNodes runs a mesh whose nodes exit immediately, so that only the set-up before their start
+// takes effect.
+func runWithFailingNodes(t *testing.T, dir string, port int) error {
 	t.Helper()
 	program, err := exec.LookPath("false")
 	if err != nil {
-		t.Skip("this machine lacks the program false")
+		t.Skip("the program false is not installed")
 	}
 	m, err := mesh.New(mesh.Config{DataDir: dir, BasePort: port, Binary: program, CADir: t.TempDir(),
 		Out: &bytes.Buffer{}, Log: &bytes.Buffer{}})
@@ -45,16 +47,17 @@ func stillborn(t *testing.T, dir string, port int) error {
 	return m.Run(t.Context())
 }
 
-func TestANodeThatEndsAtOnceEndsTheStart(t *testing.T) {
-	// Not in parallel: whoever looks for free ports must find those of its neighbours taken.
-	dir, port := t.TempDir(), base(t)
-	err := stillborn(t, dir, port)
+func TestRunWritesNodeConfigsAndFailsIfNodeExits(t *testing.T) {
+	// This test is not parallel: its search for free ports must see the ports of other tests as taken.
+	dir, port := t.TempDir(), freeBasePort(t)
+	err := runWithFailingNodes(t, dir, port)
 	if err == nil || !strings.Contains(err.Error(), "has stopped (exit status 1)") {
-		t.Fatalf("Run: %v", err)
+		t.Fatalf("Run: got error %v, want \"has stopped (exit status 1)\"", err)
 	}
 	if _, err := os.Stat(filepath.Join(dir, "dev.json")); !errors.Is(err, fs.ErrNotExist) {
-		t.Errorf("dev.json of a mesh that was never ready: %v", err)
+		t.Errorf("Stat of dev.json for a mesh that was never ready: got error %v, want ErrNotExist", err)
 	}
+
 	for i, region := range []string{"eu-west", "us-east", "ap-south"} {
 		file := filepath.Join(dir, region, "node.yaml")
 		f, err := os.Open(file)
@@ -66,112 +69,122 @@ func TestANodeThatEndsAtOnceEndsTheStart(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		if err := c.Validate(); err != nil {
-			t.Errorf("%s: %v", file, err)
+			t.Errorf("Validate of %s: %v", file, err)
 		}
-		// The distances are those of dev.json's example in docs/protocols.md: 17443, 17946, 18443, 19464.
+		// The port offsets match the dev.json example in docs/protocols.md: 17443, 17946, 18443, 19464.
 		want := node.Listen{Mesh: local(port + i), Gossip: local(port + 503 + i), Proxy: local(port + 1000 + i),
 			Console: local(port + 1010 + i), Device: local(port + 1020 + i), Ops: local(port + 2021 + i)}
 		if !reflect.DeepEqual(c.Listen, want) {
 			t.Errorf("%s listens on %+v, want %+v", region, c.Listen, want)
 		}
 		if c.Region != region || c.HasRole("aggregator") != (i == 0) || (len(c.Join.Addresses) == 0) != (i == 0) {
-			t.Errorf("%s: region %s, roles %v, joins at %v", file, c.Region, c.Roles, c.Join.Addresses)
+			t.Errorf("%s: region %s, roles %v, join addresses %v; want the directory's region, and only the first node to be an aggregator and have no join address",
+				file, c.Region, c.Roles, c.Join.Addresses)
 		}
 	}
+
 	for _, name := range []string{"bootstrap.key", "profile.json", "dev-mesh.json", "tls-key.pem"} {
 		info, err := os.Stat(filepath.Join(dir, name))
 		if err != nil {
 			t.Fatal(err)
 		}
 		if info.Mode().Perm() != 0o600 {
-			t.Errorf("%s has mode %04o", name, info.Mode().Perm())
+			t.Errorf("mode of %s = %04o, want 0600", name, info.Mode().Perm())
 		}
 	}
 }
 
 func local(port int) string { return fmt.Sprintf("127.0.0.1:%d", port) }
 
-func TestADirectoryKeepsItsPorts(t *testing.T) {
+func TestRunRejectsChangedBasePortOrDamagedState(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	if err := os.WriteFile(filepath.Join(dir, "dev-mesh.json"), []byte(`{"base_port": 27443}`),
 		0o600); err != nil {
 		t.Fatal(err)
 	}
-	if err := stillborn(t, dir, 28443); !fault.Is(err, fault.Conflict) ||
+
+	if err := runWithFailingNodes(t, dir, 28443); !fault.Is(err, fault.Conflict) ||
 		!strings.Contains(err.Error(), "27443") {
-		t.Errorf("another base port: %v", err)
+		t.Errorf("Run with another base port: got error %v, want Conflict that names 27443", err)
 	}
+
 	if err := os.WriteFile(filepath.Join(dir, "dev-mesh.json"), []byte(`{"base_port": `), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if err := stillborn(t, dir, 0); !fault.Is(err, fault.Invalid) ||
+	if err := runWithFailingNodes(t, dir, 0); !fault.Is(err, fault.Invalid) ||
 		!strings.Contains(err.Error(), "dev-mesh.json") {
-		t.Errorf("a damaged file: %v", err)
+		t.Errorf("Run with a damaged state file: got error %v, want Invalid that names dev-mesh.json", err)
 	}
 }
 
-func TestATakenPortIsNamed(t *testing.T) {
-	// Not in parallel: whoever looks for free ports must find those of its neighbours taken.
-	port := base(t)
+func TestRunReportsPortInUseWithAdvice(t *testing.T) {
+	// This test is not parallel: its search for free ports must see the ports of other tests as taken.
+	port := freeBasePort(t)
 	l, err := net.Listen("tcp", local(port+1001))
 	if err != nil {
-		t.Skipf("another took the port meanwhile: %v", err)
+		t.Skipf("another process took the port in the meantime: %v", err)
 	}
 	defer l.Close()
 
 	dir := t.TempDir()
-	err = stillborn(t, dir, port)
+	err = runWithFailingNodes(t, dir, port)
 	if !fault.Is(err, fault.Unavailable) || !strings.Contains(err.Error(), fmt.Sprint(port+1001)) ||
 		!strings.Contains(err.Error(), "choose other ports with --base-port") {
-		t.Errorf("Run: %v", err)
+		t.Errorf("Run with a port in use: got error %v, want Unavailable that names the port and suggests --base-port", err)
 	}
 
-	// The advice works in the same directory: the start gets as far as running a node.
-	other := base(t)
-	if err := stillborn(t, dir, other); err == nil || !strings.Contains(err.Error(), "has stopped") {
-		t.Fatalf("Run with other ports: %v", err)
+	// Following the advice must work in the same directory: Run gets as far as starting a node.
+	other := freeBasePort(t)
+	if err := runWithFailingNodes(t, dir, other); err == nil || !strings.Contains(err.Error(), "has stopped") {
+		t.Fatalf("Run with other ports: got error %v, want \"has stopped\"", err)
 	}
 
 	// Now the directory has a mesh, and --base-port alone would be refused.
 	defer must.Get(net.Listen("tcp", local(other))).Close()
-	if err := stillborn(t, dir, 0); !fault.Is(err, fault.Unavailable) ||
+	if err := runWithFailingNodes(t, dir, 0); !fault.Is(err, fault.Unavailable) ||
 		!strings.Contains(err.Error(), "another --data-dir") {
-		t.Errorf("Run of an existing mesh: %v", err)
+		t.Errorf("Run of an existing mesh with a port in use: got error %v, want Unavailable that suggests another --data-dir",
+			err)
 	}
 }
 
-func TestBasePorts(t *testing.T) {
+func TestUnusableBasePortsAreRejected(t *testing.T) {
 	t.Parallel()
 	for _, port := range []int{-1, 80, 1023, 62507, 65535, 3000, 4997} {
 		_, err := mesh.New(mesh.Config{BasePort: port, Binary: "x", CADir: "x", Out: &bytes.Buffer{},
 			Log: &bytes.Buffer{}})
 		if !fault.Is(err, fault.Invalid) {
-			t.Errorf("base port %d: %v", port, err)
+			t.Errorf("New with base port %d: got error %v, want Invalid", port, err)
 		}
 	}
+
 	if port, err := mesh.FreeBasePort(3000); err != nil || port == 3000 {
-		t.Errorf("a free base port from 3000 on: %d, %v; browsers refuse 3000's port 6000", port, err)
+		t.Errorf("FreeBasePort(3000) = %d, %v; want another port, because base port 3000 uses port 6000, which browsers block",
+			port, err)
 	}
 	if mesh.DefaultBasePort != 17443 {
-		t.Errorf("the default is %d; dev.json's example in docs/protocols.md says 17443", mesh.DefaultBasePort)
+		t.Errorf("DefaultBasePort = %d, want 17443 as in the dev.json example in docs/protocols.md", mesh.DefaultBasePort)
 	}
 }
 
-// TestDescription holds dev.json to the names that scripts rely on.
-func TestDescription(t *testing.T) {
+// Scripts rely on the field names in dev.json, so they must not change.
+func TestDescriptionKeepsJSONFieldNames(t *testing.T) {
 	t.Parallel()
 	example := `{"regions": [{"name": "eu-west", "proxy": "127.0.0.1:18443", "api": "127.0.0.1:17443", "ops": "127.0.0.1:19464", "pid": 4242, "data_dir": "/d"}],
 	 "hosts": {"echo": "echo.localhost", "billing": "billing.localhost", "sign_in": "auth.localhost"},
 	 "idp": {"issuer": "https://127.0.0.1:1", "users": [{"username": "ana@example.com", "password": "p", "groups": ["engineering"]}]},
 	 "ca_file": "/c", "admin_profile": "/p", "bootstrap_key_file": "/k", "mesh_yaml": "/m"}`
+
 	var d mesh.Description
 	decoder := json.NewDecoder(strings.NewReader(example))
 	decoder.DisallowUnknownFields()
 	if err := decoder.Decode(&d); err != nil {
 		t.Fatal(err)
 	}
+
 	file := filepath.Join(t.TempDir(), "dev.json")
 	if err := os.WriteFile(file, []byte(example), 0o600); err != nil {
 		t.Fatal(err)
@@ -179,8 +192,9 @@ func TestDescription(t *testing.T) {
 	read, err := mesh.Read(file)
 	if err != nil || read.Regions[0].PID != 4242 || read.Provider.Users[0].Groups[0] != "engineering" ||
 		read.MeshYAML != "/m" {
-		t.Errorf("Read: %+v, %v", read, err)
+		t.Errorf("Read = %+v, %v; want the example's pid, groups and mesh_yaml", read, err)
 	}
+
 	again, err := json.Marshal(read)
 	if err != nil {
 		t.Fatal(err)

@@ -9,43 +9,47 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-func TestLinesOfSeveralProcessesDoNotMix(t *testing.T) {
+func TestOutputLinesOfProcessesDoNotInterleave(t *testing.T) {
 	t.Parallel()
 	var out bytes.Buffer
 	a, b := &lines{out: &out, prefix: "a │ "}, &lines{out: &out, prefix: "b │ "}
+
 	for _, w := range []struct {
 		to   *lines
 		text string
 	}{{a, "one"}, {b, "two\nthr"}, {a, " more\n\nx\n"}, {b, "ee\n"}} {
 		if n, err := w.to.Write([]byte(w.text)); n != len(w.text) || err != nil {
-			t.Fatalf("Write(%q) = %d, %v", w.text, n, err)
+			t.Fatalf("Write(%q) = %d, %v; want the full length and no error", w.text, n, err)
 		}
 	}
 	if want := "b │ two\na │ one more\na │ \na │ x\nb │ three\n"; out.String() != want {
-		t.Errorf("got %q, want %q", out.String(), want)
+		t.Errorf("output = %q, want %q", out.String(), want)
 	}
+
 	out.Reset()
 	if _, err := a.Write(bytes.Repeat([]byte("y"), maxLine+1)); err != nil || out.Len() < maxLine {
-		t.Errorf("a line without end: %d bytes came out, %v", out.Len(), err)
+		t.Errorf("output for an overlong line without a newline = %d bytes (error: %v), want at least maxLine",
+			out.Len(), err)
 	}
 }
 
-func TestQuoteIsWhatAShellTakesApart(t *testing.T) {
+func TestQuoteRoundTripsThroughShell(t *testing.T) {
 	t.Parallel()
 	shell, err := exec.LookPath("sh")
 	if err != nil {
-		t.Skip("this machine lacks sh")
+		t.Skip("sh is not installed")
 	}
 	for _, word := range []string{"plain", "", "a b", "it's", "$HOME", "a;b", "*", "\\", "ü", `"`} {
 		out, err := exec.CommandContext(t.Context(), shell, "-c", "printf %s "+quote(word)).Output()
 		if err != nil || string(out) != word {
-			t.Errorf("%q quoted is %s, which a shell reads as %q (%v)", word, quote(word), out, err)
+			t.Errorf("quote(%q) = %s, which the shell reads as %q (error: %v), want the original word",
+				word, quote(word), out, err)
 		}
 	}
 }
 
-// TestMeshYAML compiles the template with values that YAML might take for something else.
-func TestMeshYAML(t *testing.T) {
+// The template is rendered with values that YAML could misinterpret.
+func TestMeshTemplateRendersValidConfiguration(t *testing.T) {
 	t.Parallel()
 	text, err := render("mesh.yaml", meshTemplate, map[string]any{
 		"Issuer": "https://auth.localhost:18443", "SignInHost": SignInHost, "EchoHost": EchoHost,
@@ -58,24 +62,26 @@ func TestMeshYAML(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	docs, err := resource.Parse("mesh.yaml", text)
 	if err != nil {
-		t.Fatalf("%v\n%s", err, text)
+		t.Fatalf("parse the rendered template: %v\n%s", err, text)
 	}
 	c, err := resource.Compile(docs, regions[:])
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if r := c.Match(BillingHost, "/x"); r == nil || r.Name != "billing" {
-		t.Errorf("billing is served by %v", r)
+		t.Errorf("route for the billing host = %v, want billing", r)
 	}
 	if p := c.Providers[providerName]; p == nil || strings.TrimSpace(p.OIDC.CA) != strings.TrimSpace(testCA) ||
 		p.OIDC.ClientSecret.Secret != secretName {
-		t.Errorf("provider: %+v", p)
+		t.Errorf("provider = %+v, want the test CA and the client secret's name", p)
 	}
 }
 
-// testCA is a certificate that was made for this test; its key is lost.
+// testCA is a certificate that was created for this test. Its private key was not kept.
 const testCA = `-----BEGIN CERTIFICATE-----
 MIIBdDCCARmgAwIBAgIUGnz9W9u6hlDmdiTS8R3bRTyNo4owCgYIKoZIzj0EAwIw
 DzENMAsGA1UEAwwEdGVzdDAeFw0yNjExMjMxNjQ3MDlaFw0zNjExMjAxNjQ3MDla

@@ -8,7 +8,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestChecksOfRelease05(t *testing.T) {
+func TestCheckClassifiesRelease05Texts(t *testing.T) {
 	t.Parallel()
 	for _, tc := range []struct{ area, object, cause, want string }{
 		{"nodes", "port for users of node px", "10.0.0.1:443 accepts connections from its own machine, but it could " +
@@ -30,10 +30,10 @@ func TestChecksOfRelease05(t *testing.T) {
 	} {
 		c := &iapmeshv1.Check{Area: tc.area, Object: tc.object, Cause: tc.cause}
 		node := legacy.Check(c)
-		legacy.Check(c) // the CLI does it again
+		legacy.Check(c) // the CLI calls Check a second time, which must change nothing
 
 		if got := fmt.Sprintf("%s %s %v %t", node, c.Code, c.Objects, c.Incomplete); got != tc.want {
-			t.Errorf("%s: %s: got %q, want %q", tc.object, tc.cause, got, tc.want)
+			t.Errorf("Check for %q with cause %q = %q, want %q", tc.object, tc.cause, got, tc.want)
 		}
 	}
 }

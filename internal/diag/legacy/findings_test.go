@@ -9,7 +9,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestFindingsOfOlderLeaders(t *testing.T) {
+func TestResponseDerivesFindingsFromOlderLeaderWarnings(t *testing.T) {
 	t.Parallel()
 	const (
 		moved    = ": its requests go to Route/app instead of Route/admin"
@@ -32,7 +32,7 @@ func TestFindingsOfOlderLeaders(t *testing.T) {
 		{"Policy/p: f: there is no request with x and y", "unclassified[policy/p] incomplete"},
 		{"names were not checked against known users: x", "unclassified[] incomplete"},
 
-		// The wording of 0.4.
+		// The wording of release 0.4.
 		{"a.example/x gets other rules" + moved, "address_rerouted" + rerouted},
 		{"Route/a: there is no secret s for all regions: set it by", "secret_missing[route/a secret/s]"},
 		{"Route/a: secret s is set for a region and also for all regions", "secret_shared[route/a secret/s]"},
@@ -53,7 +53,7 @@ func TestFindingsOfOlderLeaders(t *testing.T) {
 			got += " unproven"
 		}
 		if got != c.want || f.Text != c.text {
-			t.Errorf("%s: got %s, want %s", c.text, got, c.want)
+			t.Errorf("finding for the warning %q = %s, want %s and unchanged text", c.text, got, c.want)
 		}
 	}
 }
@@ -62,11 +62,11 @@ func TestFindingsOfCurrentLeadersAreUnchanged(t *testing.T) {
 	t.Parallel()
 	const text = "Policy/p: and 1 more value"
 	if got := legacy.Findings([]*iapmeshv1.Finding{{Code: "omitted", Text: text}}, []string{text}); len(got) != 1 || got[0].Unproven {
-		t.Error(got)
+		t.Errorf("Findings = %v, want the one finding unchanged, with Unproven false", got)
 	}
 }
 
-func TestAccessTermsOfOlderNodes(t *testing.T) {
+func TestResponseDerivesAccessTermFieldsFromOlderNodes(t *testing.T) {
 	t.Parallel()
 	anyone := &iapmeshv1.AccessTerm{Who: "anyone"}
 	members := &iapmeshv1.AccessTerm{Who: "in group okta/a b or okta/c or 2 others and with a listed email address",
@@ -75,9 +75,10 @@ func TestAccessTermsOfOlderNodes(t *testing.T) {
 		Access: []*iapmeshv1.Access{{Terms: []*iapmeshv1.AccessTerm{members}}}})
 
 	if !anyone.Anyone || anyone.NeedsSignIn || anyone.Groups != nil {
-		t.Error(anyone)
+		t.Errorf("term for anyone = %v, want Anyone set, without NeedsSignIn or groups", anyone)
 	}
 	if members.Anyone || !members.NeedsSignIn || !slices.Equal(members.Groups, []string{"okta/a b", "okta/c"}) {
-		t.Error(members)
+		t.Errorf("term for group members = %v, want NeedsSignIn and the groups \"okta/a b\" and \"okta/c\", without Anyone",
+			members)
 	}
 }

@@ -11,7 +11,7 @@ type route struct{}
 
 func (route) String() string { return "Route/logs" }
 
-func TestLiteralCredentials(t *testing.T) {
+func TestLiteralCredentialsDetectsSecretsInHeaders(t *testing.T) {
 	t.Parallel()
 	for header, want := range map[string]bool{
 		"Authorization: Bearer s3cr3t":           true,
@@ -40,7 +40,8 @@ func TestLiteralCredentials(t *testing.T) {
 		got := sideeffect.LiteralCredentials(route{}, map[string]string{name: value})
 
 		if (len(got) == 1) != want || want && strings.Contains(got[0].String(), value) {
-			t.Errorf("%s: got %v", header, got)
+			t.Errorf("findings for the header %q = %v, want a finding = %v, and never the header's value in it",
+				header, got, want)
 		}
 	}
 }

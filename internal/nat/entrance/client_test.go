@@ -21,12 +21,12 @@ func env(values map[string]string) func(string) string {
 	return func(name string) string { return values[name] }
 }
 
-func TestWhereASiteConnects(t *testing.T) {
+func TestClientDialsDirectlyOrThroughHTTPSProxy(t *testing.T) {
 	t.Parallel()
 	const direct = "192.0.2.1:443 [2001:db8::1]:443"
 	for _, c := range []struct {
 		env  map[string]string
-		want string // empty: the environment is refused
+		want string // dialed addresses; empty if NewClient must reject the environment
 	}{
 		{nil, direct},
 		{map[string]string{"HTTP_PROXY": "http://squid:3128"}, direct},
@@ -49,16 +49,17 @@ func TestWhereASiteConnects(t *testing.T) {
 				dialed = append(dialed, addr)
 				return nil, errors.New("refused")
 			}})
+
 		if err == nil {
 			_, err = client.Dial(t.Context(), peer.Destination{})
 		}
 		if got := strings.Join(dialed, " "); got != c.want || strings.Contains(err.Error(), "secret") {
-			t.Errorf("%v: it dialed %q, want %q: %v", c.env, got, c.want, err)
+			t.Errorf("environment %v: dialed %q, want %q, and no password in the error: %v", c.env, got, c.want, err)
 		}
 	}
 }
 
-func TestErrorsSayWhatToDo(t *testing.T) {
+func TestDialErrorsSuggestRemedy(t *testing.T) {
 	t.Parallel()
 	serve := func(config *tls.Config, h http.HandlerFunc) string {
 		s := httptest.NewUnstartedServer(h)
@@ -71,6 +72,7 @@ func TestErrorsSayWhatToDo(t *testing.T) {
 		t.Cleanup(s.Close)
 		return s.Listener.Addr().String()
 	}
+
 	squid := serve(nil, func(w http.ResponseWriter, r *http.Request) {
 		switch {
 		case r.Header.Get("Proxy-Authorization") != "Basic dTpzZWNyZXRA": // u:secret@
@@ -81,6 +83,7 @@ func TestErrorsSayWhatToDo(t *testing.T) {
 			w.WriteHeader(http.StatusServiceUnavailable)
 		}
 	})
+
 	for _, c := range []struct{ address, proxy, want string }{
 		{serve(&tls.Config{}, nil), "", "without terminating TLS"},
 		{serve(&tls.Config{NextProtos: []string{}}, nil), "", "without terminating TLS"},
@@ -103,10 +106,12 @@ func TestErrorsSayWhatToDo(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		_, err = client.Dial(t.Context(), peer.Destination{})
 		if !fault.Is(err, fault.Unavailable) || !strings.Contains(err.Error(), c.want) ||
 			strings.Contains(err.Error(), "secret") {
-			t.Errorf("%s by %q: %v, want %q", c.address, c.proxy, err, c.want)
+			t.Errorf("Dial to %s through the proxy %q: got error %v, want Unavailable that contains %q and no password",
+				c.address, c.proxy, err, c.want)
 		}
 	}
 }

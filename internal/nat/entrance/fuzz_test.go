@@ -7,7 +7,7 @@ import (
 	"testing/iotest"
 )
 
-func FuzzText(f *testing.F) {
+func FuzzTextRoundTrip(f *testing.F) {
 	f.Add([]byte("\x03abcrest"))
 	f.Add([]byte("\x00"))
 	f.Add([]byte("\xffabc"))
@@ -17,9 +17,10 @@ func FuzzText(f *testing.F) {
 		if err != nil {
 			return
 		}
+
 		var again bytes.Buffer
 		if err := writeText(&again, text); err != nil || !bytes.Equal(again.Bytes(), data[:len(data)-r.Len()]) {
-			t.Errorf("%q of %q: %v", text, data, err)
+			t.Errorf("readText = %q for the input %q, but writeText does not reproduce the input (error: %v)", text, data, err)
 		}
 	})
 }
@@ -33,14 +34,15 @@ func FuzzFrames(f *testing.F) {
 			end := min(frameHead+int(rest[0])<<8+int(rest[1]), len(rest))
 			want, rest = append(want, rest[frameHead:end]...), rest[end:]
 		}
+
 		c := &frames{r: iotest.OneByteReader(bytes.NewReader(data)), empty: func() error { return nil }}
 		if got, err := io.ReadAll(c); err != nil || !bytes.Equal(got, want) {
-			t.Errorf("%q, want %q: %v", got, want, err)
+			t.Errorf("frame payloads = %q, want %q (error: %v)", got, want, err)
 		}
 	})
 }
 
-func FuzzAnswerOfTheHTTPProxy(f *testing.F) {
+func FuzzHTTPProxyResponse(f *testing.F) {
 	f.Add([]byte("HTTP/1.1 200 Connection established\r\n\r\n"))
 	f.Add([]byte("HTTP/1.0 407 secret\r\nProxy-Authenticate: Basic\r\n\r\n"))
 	f.Add([]byte("secret"))
@@ -51,7 +53,8 @@ func FuzzAnswerOfTheHTTPProxy(f *testing.F) {
 		}{bytes.NewReader(data), io.Discard}, nil, "sites.test:443")
 		if err == nil && !bytes.HasPrefix(data, []byte("HTTP/")) ||
 			err != nil && bytes.Contains([]byte(err.Error()), []byte("secret")) {
-			t.Errorf("%q: %v", data, err)
+			t.Errorf("askProxy with the response %q: got error %v, want success only for HTTP, and no response text in the error",
+				data, err)
 		}
 	})
 }

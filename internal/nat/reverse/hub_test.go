@@ -18,9 +18,9 @@ type noTrust struct{}
 
 func (noTrust) Snapshot() *keyring.Snapshot { return nil }
 
-// newHub is that of r0-0. It can connect to nobody.
+// newHub returns the hub of the proxy r0-0. All of its outgoing dials fail.
 func newHub(t *testing.T, m *plannedMesh) *reverse.Hub {
-	port, err := peer.NewPort(peer.Config{Listener: newDoor(), Identity: &peer.Identity{}, Trust: noTrust{}})
+	port, err := peer.NewPort(peer.Config{Listener: newMemListener(), Identity: &peer.Identity{}, Trust: noTrust{}})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -32,11 +32,12 @@ func newHub(t *testing.T, m *plannedMesh) *reverse.Hub {
 	return h
 }
 
-func TestWhomARelayRefuses(t *testing.T) {
+func TestRelayRefusesIneligibleOrDisconnectedSites(t *testing.T) {
 	t.Parallel()
 	site := func(f func(*keyring.Node)) func(*plannedMesh) {
 		return func(m *plannedMesh) { m.change("site-0", f) }
 	}
+
 	for name, tc := range map[string]struct {
 		change func(*plannedMesh)
 		want   string
@@ -45,21 +46,22 @@ func TestWhomARelayRefuses(t *testing.T) {
 		"before the first view":       {func(m *plannedMesh) { m.view = nil }, "d"},
 		"a revoked site":              {site(func(n *keyring.Node) { n.State = keyring.NodeRevoked }), "d"},
 		"a quarantined site":          {site(func(n *keyring.Node) { n.State = keyring.NodeQuarantined }), "d"},
-		"a site of 0.3":               {site(isOld), "d"},
+		"a site of 0.3":               {site(makeOldRelease), "d"},
 		"a node that is no site":      {site(func(n *keyring.Node) { n.Addresses.DialOut = false }), "d"},
 	} {
 		m := newPlannedMesh(1, 2, 1)
 		tc.change(m)
+
 		caller, atRelay := net.Pipe()
 		go newHub(t, m).ServeRelayed(t.Context(), atRelay)
 		io.WriteString(caller, "c\x06site-0")
 		if got, _ := io.ReadAll(caller); string(got) != tc.want {
-			t.Errorf("%s: it answers %q, want %q", name, got, tc.want)
+			t.Errorf("%s: relay's response = %q, want %q", name, got, tc.want)
 		}
 	}
 }
 
-func TestAHubForgetsSitesThatHaveLeft(t *testing.T) {
+func TestHubForgetsSitesThatHaveLeft(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		m := newPlannedMesh(1, 2, 2)
@@ -70,11 +72,13 @@ func TestAHubForgetsSitesThatHaveLeft(t *testing.T) {
 			cancel()
 		}
 		before := h.Entries()
+
 		m.change("site-0", func(n *keyring.Node) { n.State = keyring.NodeLeft })
 		go h.Run(t.Context())
 		elapse(time.Hour)
+
 		if after := h.Entries(); before != 4 || after != 2 {
-			t.Errorf("%d entries for two sites, and %d for one", before, after)
+			t.Errorf("hub entries = %d with two sites and %d after one left, want 4 and 2", before, after)
 		}
 	})
 }

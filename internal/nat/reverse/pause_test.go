@@ -15,11 +15,11 @@ import (
 	"github.com/iapmesh/iapmesh/internal/nat/reverse"
 )
 
-func TestDeadNodesAreDialedSeldom(t *testing.T) {
+func TestDeadNodesAreDialedWithBackoff(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		silent bool
-		most   int64 // attempts a second
+		most   int64 // maximum dial attempts per second
 	}{"before the leader knows": {false, 15}, "silent": {true, 3}} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -28,7 +28,8 @@ func TestDeadNodesAreDialedSeldom(t *testing.T) {
 				for i := range 200 {
 					ids = append(ids, fmt.Sprint(i))
 				}
-				var dials, ofFirst atomic.Int64
+
+				var dials, firstNodeDials atomic.Int64
 				var firstIsBack atomic.Bool
 				k := &reverse.Connector{Logger: slog.New(slog.DiscardHandler),
 					Nodes:  func() ([]string, <-chan struct{}) { return ids, nil },
@@ -36,50 +37,55 @@ func TestDeadNodesAreDialedSeldom(t *testing.T) {
 					Dial: func(_ context.Context, id string) (net.Conn, error) {
 						dials.Add(1)
 						if id == "0" {
-							ofFirst.Add(1)
+							firstNodeDials.Add(1)
 						}
 						return nil, errors.New("connection refused")
 					}}
+
 				var running sync.WaitGroup
 				running.Go(func() { _ = k.Run(t.Context()) })
 				t.Cleanup(running.Wait)
+
 				time.Sleep(10 * time.Second)
 				dials.Store(0)
 				time.Sleep(200 * time.Second)
 				if got := dials.Load() / 200; got == 0 || got > tc.most {
-					t.Errorf("%d attempts a second", got)
+					t.Errorf("dial attempts per second = %d, want between 1 and %v", got, tc.most)
 				}
-				ofFirst.Store(0)
+
+				firstNodeDials.Store(0)
 				firstIsBack.Store(true)
 				time.Sleep(3*time.Second + time.Millisecond)
-				if tc.silent && ofFirst.Load() == 0 {
-					t.Error("a node that the leader hears again is not dialed within 3 s")
+				if tc.silent && firstNodeDials.Load() == 0 {
+					t.Error("a node that is no longer silent was not dialed within 3s, want a new attempt")
 				}
 			})
 		})
 	}
 }
 
-func TestANodeThatDoesNotAnswerGetsOneAttemptAtATime(t *testing.T) {
+func TestUnresponsiveNodeGetsOneDialAtATime(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		var now, most atomic.Int32
+		var inFlight, most atomic.Int32
 		k := &reverse.Connector{Logger: slog.New(slog.DiscardHandler),
 			Nodes: func() ([]string, <-chan struct{}) { return []string{"eu"}, nil },
 			Dial: func(ctx context.Context, _ string) (net.Conn, error) {
-				most.Store(max(most.Load(), now.Add(1)))
-				defer now.Add(-1)
+				most.Store(max(most.Load(), inFlight.Add(1)))
+				defer inFlight.Add(-1)
 				<-ctx.Done()
 				return nil, ctx.Err()
 			}}
+
 		var running sync.WaitGroup
 		running.Go(func() { _ = k.Run(t.Context()) })
 		t.Cleanup(running.Wait)
+
 		time.Sleep(10 * time.Second)
 		most.Store(0)
 		time.Sleep(time.Minute)
 		if got := most.Load(); got != 1 {
-			t.Errorf("%d attempts at a time", got)
+			t.Errorf("concurrent dial attempts = %d, want 1", got)
 		}
 	})
 }

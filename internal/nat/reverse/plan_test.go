@@ -30,6 +30,7 @@ func newNode(id, region string, role keyring.Role) *keyring.Node {
 
 func newPlannedMesh(regions, each, sites int) *plannedMesh {
 	nodes, config := map[string]*keyring.Node{}, &resource.Configuration{}
+
 	for i := range 3 {
 		id := fmt.Sprint("control-", i)
 		nodes[id] = newNode(id, "r0", keyring.RoleControl)
@@ -39,6 +40,7 @@ func newPlannedMesh(regions, each, sites int) *plannedMesh {
 		id := fmt.Sprint(region, "-", i%each)
 		nodes[id] = newNode(id, region, keyring.RoleProxy)
 	}
+
 	for i := range sites {
 		id, region := fmt.Sprint("site-", i), fmt.Sprint("plant-", i/2)
 		nodes[id] = newNode(id, region, keyring.RoleProxy)
@@ -49,6 +51,7 @@ func newPlannedMesh(regions, each, sites int) *plannedMesh {
 			config.Routes = append(config.Routes, r)
 		}
 	}
+
 	return &plannedMesh{view: &state.View{Config: config,
 		Keyring: keyring.NewSnapshot(revision.Revision{}, keyring.Contents{Nodes: nodes})}}
 }
@@ -56,7 +59,7 @@ func newPlannedMesh(regions, each, sites int) *plannedMesh {
 func (w *plannedMesh) Load() *state.View        { return w.view }
 func (w *plannedMesh) Changed() <-chan struct{} { return nil }
 
-// change changes a node, or adds a proxy.
+// change applies f to the node with this ID. If the node does not exist, it is added as a proxy.
 func (w *plannedMesh) change(id string, f func(*keyring.Node)) {
 	nodes, n := maps.Clone(w.view.Keyring.Nodes), *newNode(id, regionOf(id), keyring.RoleProxy)
 	if old := nodes[id]; old != nil {
@@ -77,21 +80,22 @@ func (w *plannedMesh) plan(site int) *reverse.Plan {
 	return w.planner.Plan(w.view, fmt.Sprint("site-", site))
 }
 
-// wanted lists the nodes to which a site connects while it cannot reach some.
+// wanted lists the nodes to which a site connects while the given nodes are unreachable.
 func (w *plannedMesh) wanted(site int, unreachable ...string) []string {
 	return w.plan(site).Wanted(func(id string) bool { return slices.Contains(unreachable, id) })
 }
 
-func isOld(n *keyring.Node) { n.Features = nil }
+func makeOldRelease(n *keyring.Node) { n.Features = nil }
 
-func TestTwoThousandSitesBesideThreeThousandProxies(t *testing.T) {
+func TestConnectionCountIsBoundedInLargeMesh(t *testing.T) {
 	t.Parallel()
 	const (
 		sites, proxies = 2000, 3000
-		own            = 3 // of each node: to the control node that it follows, the leader and an aggregator
+		own            = 3 // connections per node: to the control node that it follows, the leader and an aggregator
 		spares         = 2
-		legs           = 2 // of each connection of a site that uses the entrance
+		legs           = 2 // hops per connection of a site that uses the entrance
 	)
+
 	for _, regions := range []int{6, 120} {
 		w, connections, load := newPlannedMesh(regions, proxies/regions, sites), proxies*own, map[string]int{}
 		for site := range sites {
@@ -101,18 +105,19 @@ func TestTwoThousandSitesBesideThreeThousandProxies(t *testing.T) {
 				load[id]++
 			}
 			if len(wanted) < 3 {
-				t.Fatalf("site %d connects only to %v", site, wanted)
+				t.Fatalf("site %d connects to %v, want at least 3 nodes", site, wanted)
 			}
 		}
+
 		most := slices.Max(slices.Collect(maps.Values(load)))
 		t.Logf("%d regions: %d connections, at most %d sites at one proxy", regions, connections, most)
 		if connections > 50_000 || most > 15 {
-			t.Error("that is too many")
+			t.Errorf("connections = %v and sites at the busiest proxy = %v, want at most 50000 and 15", connections, most)
 		}
 	}
 }
 
-func TestAJoinOrADepartureMovesFewSites(t *testing.T) {
+func TestProxyJoinOrDepartureMovesOnlyAffectedSites(t *testing.T) {
 	t.Parallel()
 	const sample = 200
 	w := newPlannedMesh(120, 25, 2000)
@@ -120,62 +125,68 @@ func TestAJoinOrADepartureMovesFewSites(t *testing.T) {
 	for site := range sample {
 		before[site] = w.wanted(site)
 	}
+
 	gone := before[0][0]
 	w.change(gone, func(n *keyring.Node) { n.State = keyring.NodeLeft })
 	w.change("r7-new", func(*keyring.Node) {})
+
 	for site, was := range before {
 		now := w.wanted(site)
 		if slices.Contains(now, gone) {
-			t.Errorf("site %d still connects to a proxy that has left", site)
+			t.Errorf("site %d still connects to the proxy that has left, want it replaced", site)
 		}
 		if !slices.Equal(was, now) && !slices.Contains(was, gone) && !slices.Contains(now, "r7-new") {
-			t.Errorf("site %d moves from %v to %v", site, was, now)
+			t.Errorf("site %d moved from %v to %v, want no change for an unaffected site", site, was, now)
 		}
 	}
 }
 
-func TestASiteRanksOnlyTheRegionThatHasChanged(t *testing.T) {
+func TestSiteReranksOnlyChangedRegion(t *testing.T) {
 	t.Parallel()
-	changes := []func(*keyring.Node){isOld, func(*keyring.Node) {},
+	changes := []func(*keyring.Node){makeOldRelease, func(*keyring.Node) {},
 		func(n *keyring.Node) { n.Silent = !n.Silent },
 		func(n *keyring.Node) { n.RouteSelector = "other" },
 		func(n *keyring.Node) { n.State = keyring.NodeLeft }}
+
 	for _, regions := range []int{3, 40} {
 		w := newPlannedMesh(regions, 25, 1)
 		var site reverse.Chooser
 		plan, _ := site.Plan(&w.planner, w.view, "site-0")
+
 		for i := range 40 {
 			id := plan.Relays[i%7].ID
 			if i%3 == 0 {
 				id = fmt.Sprint(regionOf(id), "-new", i)
 			}
 			w.change(id, changes[i%len(changes)])
+
 			var read int
 			plan, read = site.Plan(&w.planner, w.view, "site-0")
 			if read > len(w.view.Keyring.ProxiesIn(regionOf(id))) {
-				t.Fatalf("after a change of %s it has ranked %d proxies", id, read)
+				t.Fatalf("after a change of %s, the site ranked %d proxies, want only the proxies of that region", id, read)
 			}
 			if diff := cmp.Diff(new(reverse.Planner).Plan(w.view, "site-0"), plan); diff != "" {
-				t.Fatalf("a caller has another plan than the site:\n%s", diff)
+				t.Fatalf("the caller's and the site's plans differ (-caller +site):\n%s", diff)
 			}
 		}
 	}
 }
 
-func TestASiteWithFewCallersConnectsToEachAndToControlNodes(t *testing.T) {
+func TestSiteWithFewCallersConnectsToAllDirectly(t *testing.T) {
 	t.Parallel()
 	w := newPlannedMesh(2, 4, 1)
 	w.change("r1-0", func(n *keyring.Node) { n.Silent = true })
 	w.change("r9-0", func(n *keyring.Node) { n.RouteSelector = "other" })
+
 	if got := w.wanted(0); len(got) != 8+3 || slices.Contains(got, "r9-0") {
-		t.Errorf("it connects to %v", got)
+		t.Errorf("the site connects to %v, want 8 proxies and 3 control nodes, without r9-0", got)
 	}
 	if got := w.wanted(0, w.wanted(0)...); !slices.Contains(got, "r9-0") {
-		t.Errorf("it reaches no caller, and tries only %v", got)
+		t.Errorf("with all callers unreachable, the site tries %v, want r9-0 included", got)
 	}
 }
 
-func TestEachRegionOfASmallMeshHasTwoRelays(t *testing.T) {
+func TestSmallMeshHasTwoRelaysPerRegion(t *testing.T) {
 	t.Parallel()
 	w := newPlannedMesh(5, 20, 50)
 	for site := range 50 {
@@ -184,12 +195,12 @@ func TestEachRegionOfASmallMeshHasTwoRelays(t *testing.T) {
 			count[regionOf(id)]++
 		}
 		if !maps.Equal(count, map[string]int{"r0": 2, "r1": 2, "r2": 2, "r3": 2, "r4": 2}) {
-			t.Fatalf("site %d has the relays %v", site, count)
+			t.Fatalf("site %d: relays per region = %v, want 2 in each", site, count)
 		}
 	}
 }
 
-func TestASiteReplacesRelaysThatAreOfNoUse(t *testing.T) {
+func TestSiteReplacesUnusableRelays(t *testing.T) {
 	t.Parallel()
 	for name, change := range map[string]func(*keyring.Node){
 		"silent":       func(n *keyring.Node) { n.Silent = true },
@@ -201,54 +212,62 @@ func TestASiteReplacesRelaysThatAreOfNoUse(t *testing.T) {
 		first := w.plan(0).Relays[0].ID
 		w.change(first, change)
 		if got := w.wanted(0); len(got) != 6 || slices.Contains(got, first) {
-			t.Errorf("%s is %s, and the site connects to %v", first, name, got)
+			t.Errorf("relay %s became unusable (%s): the site connects to %v, want 6 other relays", first, name, got)
 		}
 	}
+
 	w := newPlannedMesh(3, 20, 1)
 	w.change("control-1", func(n *keyring.Node) { n.Roles = append(n.Roles, keyring.RoleProxy) })
 	first := w.plan(0).Relays[0].ID
 	if got := w.wanted(0, first); len(got) != 7 || !slices.Contains(got, first) {
-		t.Errorf("it cannot reach %s, and connects to %v", first, got)
+		t.Errorf("with %s unreachable, the site connects to %v, want that relay and 6 others", first, got)
 	}
+
 	got := w.plan(0).Wanted(func(id string) bool { return id != "control-1" })
 	if !slices.Contains(got, "control-1") || slices.Contains(got, "control-0") || len(got) > 25 {
-		t.Errorf("it reaches only a control node that is a proxy, and tries %v", got)
+		t.Errorf("with only control-1 (also a proxy) reachable, the site tries %v; want at most 25 nodes, with control-1 and without control-0",
+			got)
 	}
 	if got := w.plan(0).Wanted(func(string) bool { return true }); !slices.Contains(got, "control-0") {
-		t.Errorf("it reaches no relay, and doctor cannot ask it: %v", got)
+		t.Errorf("with no relay reachable, the site tries %v, want control-0 included so that doctor can query the site",
+			got)
 	}
 }
 
-func TestNodesOfAnOlderReleaseHaveDirectConnections(t *testing.T) {
+func TestOlderNodesGetDirectConnections(t *testing.T) {
 	t.Parallel()
 	w := newPlannedMesh(3, 20, 2)
 	first := w.plan(0).Relays[0].ID
-	w.change(first, isOld)
-	w.change("control-2", isOld)
+	w.change(first, makeOldRelease)
+	w.change("control-2", makeOldRelease)
+
 	if got := w.wanted(0); len(got) != 6+2 || !slices.Contains(got, first) || !slices.Contains(got, "control-2") ||
 		w.plan(0).Has(first) {
-		t.Errorf("%s and control-2 are old, and the site has %+v", first, w.plan(0))
+		t.Errorf("with %s and control-2 on an old release, the plan = %+v; want direct connections to both, and 6 other relays",
+			first, w.plan(0))
 	}
-	w.change("site-1", isOld)
+
+	w.change("site-1", makeOldRelease)
 	if got := w.wanted(1); len(got) != 60+3 || len(w.plan(1).Relays) > 0 {
-		t.Errorf("an old site has %+v", w.plan(1))
+		t.Errorf("plan of a site on an old release = %+v, want direct connections to all 63 nodes and no relays", w.plan(1))
 	}
 }
 
-// Sites and callers of different releases must compute the same.
-func TestTheChoiceOfRelaysNeverChanges(t *testing.T) {
+// Sites and callers of different releases must compute the same relays, so the choice must never change.
+func TestRelayChoiceIsStableAcrossReleases(t *testing.T) {
 	t.Parallel()
 	if got := fmt.Sprint(newPlannedMesh(3, 20, 1).plan(0).Relays[:4]); got != "[{r2-19 r2} {r0-10 r0} {r1-13 r1} {r2-18 r2}]" {
-		t.Errorf("the relays are %s", got)
+		t.Errorf("first four relays = %s, want r2-19, r0-10, r1-13 and r2-18", got)
 	}
 }
 
-// BenchmarkPlanAfterAJoin is what a site pays for each change of a node.
+// BenchmarkPlanAfterAJoin measures the replanning work that a site does for each change of a node.
 func BenchmarkPlanAfterAJoin(b *testing.B) {
 	w := newPlannedMesh(120, 25, 2000)
 	views := []*state.View{w.view}
 	w.change("r7-new", func(*keyring.Node) {})
 	views = append(views, w.view)
+
 	var site reverse.Chooser
 	for i := 0; b.Loop(); i++ {
 		site.Plan(&w.planner, views[i%2], "site-0")

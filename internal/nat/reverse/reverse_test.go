@@ -16,18 +16,19 @@ import (
 	"github.com/iapmesh/iapmesh/internal/nat/reverse"
 )
 
-// site is a proxy behind NAT, and one node to which it connects. Its servers send the name of their protocol.
+// site simulates a proxy behind NAT, and one node to which it connects. The proxy's servers respond with
+// the name of their protocol.
 type site struct {
 	t         *testing.T
 	pool      reverse.Pool
 	connector *reverse.Connector
 	arrived   chan net.Conn
 	closed    chan struct{}
-	epoch     atomic.Int32 // the NAT passes only connections that were made since it last forgot them
+	epoch     atomic.Int32 // incremented when the NAT loses its state; it drops packets of older connections
 	open      atomic.Int32 // connections that the proxy has not closed
 	refuses   atomic.Bool
 	unwanted  atomic.Bool
-	stop      func() // the proxy
+	stop      func() // stops the proxy
 }
 
 const connectTime = 200 * time.Millisecond
@@ -89,6 +90,7 @@ func (s *site) dial(ctx context.Context, _ string) (net.Conn, error) {
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	}
+
 	inside, natInside := net.Pipe()
 	natOutside, outside := net.Pipe()
 	epoch := s.epoch.Load()
@@ -105,6 +107,7 @@ func (s *site) dial(ctx context.Context, _ string) (net.Conn, error) {
 			}
 		}
 	}
+
 	s.open.Add(1)
 	go pass(natInside, natOutside)
 	go func() { pass(natOutside, natInside); s.open.Add(-1) }()
@@ -116,7 +119,7 @@ func (s *site) dial(ctx context.Context, _ string) (net.Conn, error) {
 	return inside, nil
 }
 
-// call takes a connection as a request does, and returns which server has answered.
+// call takes a connection as a request would, and returns the protocol of the server that responded.
 func (s *site) call(dial func(context.Context, string) (net.Conn, error)) (string, error) {
 	ctx, cancel := context.WithTimeout(s.t.Context(), 5*time.Second)
 	defer cancel()
@@ -129,10 +132,10 @@ func (s *site) call(dial func(context.Context, string) (net.Conn, error)) (strin
 	return string(proto), err
 }
 
-func (s *site) serves() {
+func (s *site) wantServed() {
 	s.t.Helper()
 	if proto, err := s.call(s.pool.DialProxy); err != nil || proto != peer.ProtoProxy {
-		s.t.Errorf("a request reaches %q: %v", proto, err)
+		s.t.Errorf("a request reached the server %q (error: %v), want the proxy protocol", proto, err)
 	}
 }
 
@@ -140,11 +143,11 @@ func (s *site) failsWithin(d time.Duration) {
 	s.t.Helper()
 	began := time.Now()
 	if _, err := s.call(s.pool.DialProxy); err == nil || time.Since(began) > d {
-		s.t.Errorf("after %s: %v; want an error within %s", time.Since(began), err, d)
+		s.t.Errorf("the request returned after %s with error %v, want an error within %s", time.Since(began), err, d)
 	}
 }
 
-func (s *site) has(after time.Duration, connections int32) {
+func (s *site) wantOpenAfter(after time.Duration, connections int32) {
 	s.t.Helper()
 	time.Sleep(after)
 	synctest.Wait()
@@ -153,66 +156,74 @@ func (s *site) has(after time.Duration, connections int32) {
 	}
 }
 
-func TestACallerWaitsForTheFirstConnectionAndGetsItsProtocol(t *testing.T) {
+func TestCallerWaitsForFirstConnectionAndSelectsProtocol(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s := startSite(t)
 		synctest.Wait()
 		if states := s.connector.States(); len(states) != 1 || states[0].Err == nil {
-			t.Errorf("before the first connection: %v", states)
+			t.Errorf("States before the first connection = %v, want one state with an error", states)
 		}
-		s.serves()
+
+		s.wantServed()
 		if proto, err := s.call(s.pool.DialMesh); err != nil || proto != peer.ProtoMesh {
-			t.Errorf("doctor reaches %q: %v", proto, err)
+			t.Errorf("DialMesh reached the server %q (error: %v), want the mesh protocol", proto, err)
 		}
-		s.has(time.Minute, 2)
+		s.wantOpenAfter(time.Minute, 2)
 		if states := s.connector.States(); len(states) != 1 || states[0].Err != nil {
-			t.Errorf("with connections: %v", states)
+			t.Errorf("States while connected = %v, want one state without an error", states)
 		}
+
 		s.unwanted.Store(true)
-		s.has(2*time.Second, 0)
+		s.wantOpenAfter(2*time.Second, 0)
 	})
 }
 
-func TestManyCallersAtOnceGetConnections(t *testing.T) {
+func TestManyConcurrentCallersGetConnections(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s := startSite(t)
-		s.has(time.Second, 2)
+		s.wantOpenAfter(time.Second, 2)
+
 		var callers sync.WaitGroup
-		for range 500 { // two at a time would take 50 s
-			callers.Go(s.serves)
+		for range 500 { // with only two connections at a time, this would take 50 s
+			callers.Go(s.wantServed)
 		}
 		callers.Wait()
+
 		if time.Sleep(time.Second); s.open.Load() > 32 {
-			t.Errorf("%d spare connections", s.open.Load())
+			t.Errorf("spare connections after the burst = %d, want at most 32", s.open.Load())
 		}
-		s.has(20*time.Second, 2)
+		s.wantOpenAfter(20*time.Second, 2)
 	})
 }
 
-func TestSpareConnectionsThatAreDroppedInSilenceAreReplaced(t *testing.T) {
+func TestSilentlyDroppedSpareConnectionsAreReplaced(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s := startSite(t)
-		s.has(time.Second, 2)
+		s.wantOpenAfter(time.Second, 2)
+
 		s.epoch.Add(1)
-		s.has(15*time.Second, 2)
+		s.wantOpenAfter(15*time.Second, 2)
+
 		began := time.Now()
-		if s.serves(); time.Since(began) > 0 {
-			t.Errorf("the caller has waited %s for a dead connection", time.Since(began))
+		if s.wantServed(); time.Since(began) > 0 {
+			t.Errorf("the caller waited %s for a dead connection, want no wait", time.Since(began))
 		}
 	})
 }
 
-func TestCallersDoNotWaitForAProxyThatStops(t *testing.T) {
+func TestCallersFailFastWhenProxyStops(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s := startSite(t)
-		s.has(time.Second, 2)
+		s.wantOpenAfter(time.Second, 2)
+
 		s.refuses.Store(true)
 		s.failsWithin(0)
-		s.has(time.Second, 2)
+		s.wantOpenAfter(time.Second, 2)
+
 		s.stop()
 		s.failsWithin(1500 * time.Millisecond)
 		s.failsWithin(0)
@@ -220,8 +231,8 @@ func TestCallersDoNotWaitForAProxyThatStops(t *testing.T) {
 		s.refuses.Store(false)
 		s.connector = &reverse.Connector{Nodes: s.connector.Nodes, Dial: s.dial, Adopt: s.connector.Adopt, Logger: s.connector.Logger}
 		s.run(s.connector.Run)
-		s.has(time.Second, 2)
-		s.serves()
+		s.wantOpenAfter(time.Second, 2)
+		s.wantServed()
 	})
 }
 
@@ -230,6 +241,7 @@ func TestSpareConnectionsOfOneProxyAreLimited(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := startSite(t)
 		s.stop()
+
 		for range 100 {
 			c, err := s.dial(t.Context(), "eu")
 			if err != nil {
@@ -245,6 +257,7 @@ func TestSpareConnectionsOfOneProxyAreLimited(t *testing.T) {
 				}
 			}()
 		}
-		s.has(time.Minute, 64)
+
+		s.wantOpenAfter(time.Minute, 64)
 	})
 }

@@ -7,7 +7,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/strictyaml"
 )
 
-// Whatever the document looks like, an old field is never dropped without its successor or an error.
+// For any document, Decode must either migrate an old field to its successor or return an error. It must
+// never drop the field.
 func FuzzDecode(f *testing.F) {
 	for _, seed := range []string{"session_lifetime: 5m", "session:\nsession_lifetime: 5m",
 		"session: [1]\nsession_lifetime: 5m", "session: !!map {}\nsession_lifetime: 5m",
@@ -20,6 +21,7 @@ func FuzzDecode(f *testing.F) {
 		if err != nil || len(docs) == 0 || docs[0].Text("kind") != "Settings" {
 			return
 		}
+
 		var settings struct {
 			Kind    string `yaml:"kind"`
 			Group   string `yaml:"group_key_rotation"`
@@ -28,10 +30,11 @@ func FuzzDecode(f *testing.F) {
 				Token string `yaml:"token"`
 			} `yaml:"session"`
 		}
+
 		had := docs[0].Text("session_lifetime") != ""
 		err = compat.Decode(compat.MeshFile, docs[0], &settings)
 		if had && err == nil && (settings.Session.Max == "" || settings.Session.Token != settings.Session.Max) {
-			t.Errorf("session_lifetime is lost: %+v", settings)
+			t.Errorf("session_lifetime was dropped: settings = %+v, want it copied to session.max and session.token", settings)
 		}
 		compat.Hints(compat.MeshFile, "f", data)
 	})

@@ -26,7 +26,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// releasedMethods are those of 0.1, by SERVICE/METHOD. The file is a FileDescriptorSet of its proto files.
+// releasedMethods returns the RPCs of release 0.1, keyed by SERVICE/METHOD. It reads them from a
+// FileDescriptorSet of that release's proto files.
 func releasedMethods(t *testing.T) map[string]protoreflect.MethodDescriptor {
 	t.Helper()
 	data, err := os.ReadFile("testdata/0.1/api.binpb")
@@ -37,6 +38,7 @@ func releasedMethods(t *testing.T) map[string]protoreflect.MethodDescriptor {
 		protodesc.ToFileDescriptorProto(durationpb.File_google_protobuf_duration_proto))
 	files, err := protodesc.NewFiles(set)
 	must.Do(t, err)
+
 	all := map[string]protoreflect.MethodDescriptor{}
 	for file := range files.RangeFiles {
 		for i := range file.Services().Len() {
@@ -50,16 +52,16 @@ func releasedMethods(t *testing.T) map[string]protoreflect.MethodDescriptor {
 	return all
 }
 
-// todays is the method SERVICE/METHOD; nil if there is none.
-func todays(name string) protoreflect.MethodDescriptor {
+// currentMethod returns the descriptor of SERVICE/METHOD in the current API, or nil if there is none.
+func currentMethod(name string) protoreflect.MethodDescriptor {
 	d, _ := protoregistry.GlobalFiles.FindDescriptorByName(
 		protoreflect.FullName("iapmesh.v1." + strings.Replace(name, "/", ".", 1)))
 	m, _ := d.(protoreflect.MethodDescriptor)
 	return m
 }
 
-// sameOnTheWire reports whether each field of an old message still has its number and type. New fields do no
-// harm.
+// sameOnTheWire reports whether each field of an old message still has the same number and type. New fields
+// are allowed.
 func sameOnTheWire(old, now protoreflect.MessageDescriptor) bool {
 	for i := range old.Fields().Len() {
 		a := old.Fields().Get(i)
@@ -72,33 +74,35 @@ func sameOnTheWire(old, now protoreflect.MessageDescriptor) bool {
 	return true
 }
 
-func TestEachReleasedRPCIsThereOrHasARow(t *testing.T) {
+func TestEveryReleasedRPCExistsOrHasSuccessor(t *testing.T) {
 	t.Parallel()
 	released := releasedMethods(t)
 	if len(released) != 71 {
-		t.Fatalf("0.1 had 71 methods, the list has %d", len(released))
+		t.Fatalf("methods in the descriptor set of 0.1 = %d, want 71", len(released))
 	}
+
 	for _, r := range compat.RPCs() {
-		old, now := released[r.Old], todays(r.New+r.Instead)
-		if old == nil || todays(r.Old) != nil || now == nil {
-			t.Errorf("%+v: want a method that only 0.1 has, and one successor that exists", r)
+		old, now := released[r.Old], currentMethod(r.New+r.Instead)
+		if old == nil || currentMethod(r.Old) != nil || now == nil {
+			t.Errorf("row %+v: want an old method that only 0.1 has, and one successor that exists", r)
 			continue
 		}
 		same := sameOnTheWire(old.Input(), now.Input()) && sameOnTheWire(old.Output(), now.Output()) &&
 			old.IsStreamingServer() == now.IsStreamingServer()
 		if same != (r.New != "") {
-			t.Errorf("%+v: the messages are the same on the wire: %v", r, same)
+			t.Errorf("row %+v: messages are wire-compatible = %v, want true if and only if New is set", r, same)
 		}
 		delete(released, r.Old)
 	}
+
 	for name := range released {
-		if todays(name) == nil {
-			t.Errorf("%s is gone, and has no row", name)
+		if currentMethod(name) == nil {
+			t.Errorf("RPC %s of 0.1 no longer exists and has no row in compat.RPCs: add one", name)
 		}
 	}
 }
 
-func TestInterceptorsSeeTheSuccessor(t *testing.T) {
+func TestInterceptorsSeeSuccessorMethodName(t *testing.T) {
 	t.Parallel()
 	s := compat.Server{Server: grpc.NewServer(grpc.UnaryInterceptor(
 		func(_ context.Context, _ any, info *grpc.UnaryServerInfo, _ grpc.UnaryHandler) (any, error) {
@@ -111,6 +115,7 @@ func TestInterceptorsSeeTheSuccessor(t *testing.T) {
 		&iapmeshv1.RestorationService_ServiceDesc} {
 		s.RegisterService(desc, nil)
 	}
+
 	l := bufconn.Listen(1 << 16)
 	go func() { _ = s.Serve(l) }()
 	defer s.Stop()
@@ -118,6 +123,7 @@ func TestInterceptorsSeeTheSuccessor(t *testing.T) {
 		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return l.DialContext(ctx) }))
 	must.Do(t, err)
 	defer conn.Close()
+
 	for _, r := range compat.RPCs() {
 		code, text := codes.PermissionDenied, "/iapmesh.v1."+r.New
 		if r.New == "" {
@@ -125,7 +131,7 @@ func TestInterceptorsSeeTheSuccessor(t *testing.T) {
 		}
 		err := conn.Invoke(t.Context(), "/iapmesh.v1."+r.Old, &emptypb.Empty{}, &emptypb.Empty{})
 		if status.Code(err) != code || !strings.HasSuffix(err.Error(), text) {
-			t.Errorf("%s: %v, want %v with %q", r.Old, err, code, text)
+			t.Errorf("call of %s: got error %v, want %v ending in %q", r.Old, err, code, text)
 		}
 	}
 }

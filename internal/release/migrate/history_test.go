@@ -17,8 +17,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// checkHistory checks that the changes that the sample's release made are listed, match their audit records,
-// and can be undone.
+// checkHistory checks that the configuration changes made by the sample's release are listed, match their
+// audit records, and can be undone.
 func (m *mesh) checkHistory(control []string) {
 	t, ctx := m.t, m.t.Context()
 	t.Helper()
@@ -38,7 +38,7 @@ func (m *mesh) checkHistory(control []string) {
 	}
 	partial := m.format < 5 // since 0.5, the history reaches back to the empty mesh
 	if len(page.Changes) != want || page.Changes[want-1].Baseline != partial || (page.EndsAt != nil) != partial {
-		t.Fatalf("the history is %v", page)
+		t.Fatalf("history = %v, want %v changes, with a baseline and an end only before format 5", page, want)
 	}
 	m.checkAuditRecordsOf(page.Changes)
 
@@ -81,6 +81,6 @@ func (m *mesh) checkAuditRecordsOf(changes []*iapmeshv1.ConfigChange) {
 		})
 	}, "c1")
 	if len(missing) > 0 {
-		m.t.Errorf("no audit records match the changes %v", missing)
+		m.t.Errorf("changes without a matching audit record = %v, want none", missing)
 	}
 }

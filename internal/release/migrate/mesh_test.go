@@ -43,7 +43,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// mesh runs the nodes of a sample in this process. They advertise what they did then, and listen on free ports.
+// mesh runs the nodes of a sample in this process. They advertise the addresses that they had when the
+// sample was made, but listen on free ports.
 type mesh struct {
 	*sample
 	root    *ca.Authority
@@ -56,6 +57,7 @@ func newMesh(s *sample) *mesh {
 		stops: map[string]func() error{}}
 	cert, key, err := m.root.WriteLeaf(s.path("tls"), "users", "app.sample.test", "preview.sample.test")
 	check(s.t, err)
+
 	next := nodetest.Addresses(s.t)
 	for name, roles := range map[string][]string{"c1": {"control", "aggregator"}, "c2": {"control"},
 		"c3": {"control"}, "p1": {"proxy"}, "p2": {"proxy"}} {
@@ -105,7 +107,7 @@ func (m *mesh) start(names ...string) {
 func (m *mesh) stop(names ...string) {
 	for _, name := range names {
 		if err := m.stops[name](); err != nil {
-			m.t.Errorf("node %s ended: %v", name, err)
+			m.t.Errorf("node %s exited with an error: %v", name, err)
 		}
 	}
 }
@@ -119,12 +121,13 @@ func (m *mesh) eventually(what string, try func() error) {
 			return
 		}
 		if time.Now().After(deadline) {
-			m.t.Fatalf("%s: %v", what, err)
+			m.t.Fatalf("%s: still failing at the deadline: %v", what, err)
 		}
 	}
 }
 
-// answers requests a path of the application's host with a session of the sample.
+// answers requests a path on the application's host with one of the sample's sessions, and returns an error
+// unless the status is want.
 func (m *mesh) answers(proxy, session, path string, want int) error {
 	req := must.Get(http.NewRequestWithContext(m.t.Context(), http.MethodGet, "https://app.sample.test"+path, nil))
 	req.Header.Set("Cookie", "__Host-iapmesh_session="+m.Cookies[session])
@@ -153,17 +156,18 @@ func (m *mesh) responds(proxy string, req *http.Request, want int) error {
 	return nil
 }
 
-// checkSessions checks that a proxy knows ana by their cookie, decides on them, and refuses bob.
+// checkSessions checks that a proxy recognizes ana's cookie and applies the policy to her, and refuses bob.
 func (m *mesh) checkSessions(proxy string) {
 	m.t.Helper()
-	m.eventually("ana's session", func() error {
+	m.eventually("the proxy accepts ana's session", func() error {
 		return errors.Join(m.answers(proxy, "ana", "/.iapmesh/user", http.StatusOK),
 			m.answers(proxy, "ana", "/admin/", http.StatusForbidden))
 	})
 	check(m.t, m.answers(proxy, "bob", "/.iapmesh/user", http.StatusUnauthorized))
 }
 
-// checkSignInTime checks that a session says when its user signed in: the sign-in host passes that on.
+// checkSignInTime checks that a session still carries the time of its sign-in, which the sign-in host
+// passes on.
 func (s *sample) checkSignInTime() {
 	s.t.Helper()
 	entries, at := s.stored("c2")
@@ -172,11 +176,12 @@ func (s *sample) checkSignInTime() {
 	got, err := verifier.Identify(v, s.Cookies["ana-sign-in"])
 	check(s.t, err)
 	if s.Time.Sub(got.SignedInAt) > time.Hour || s.Time.Sub(got.CheckedAt) > time.Hour {
-		s.t.Errorf("signed in at %v, checked at %v", got.SignedInAt, got.CheckedAt)
+		s.t.Errorf("SignedInAt = %v, CheckedAt = %v; want both within an hour before the sample's time",
+			got.SignedInAt, got.CheckedAt)
 	}
 }
 
-// ask calls one control node after the other with the sample's profile, until one succeeds.
+// ask calls the named control nodes in turn with the sample's profile, until one call succeeds.
 func (m *mesh) ask(what string, f profile.Func, names ...string) {
 	m.t.Helper()
 	m.askAs(m.profile(), what, f, names...)
@@ -186,6 +191,7 @@ func (m *mesh) askAs(p *profile.Profile, what string, f profile.Func, names ...s
 	m.t.Helper()
 	client := must.Get(p.Dial())
 	defer client.Close()
+
 	m.eventually(what, func() (errs error) {
 		for _, name := range names {
 			err := client.CallNode(m.t.Context(), "", m.configs[name].Listen.Mesh, f)
@@ -198,7 +204,7 @@ func (m *mesh) askAs(p *profile.Profile, what string, f profile.Func, names ...s
 	})
 }
 
-func TestSampleDirectoriesStart(t *testing.T) {
+func TestNodesStartFromSampleDataDirectories(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -207,16 +213,19 @@ func TestSampleDirectoriesStart(t *testing.T) {
 		before, _ := s.stored("c2")
 		snapshots := must.Get(filepath.Glob(s.path("c2/raft/snapshots/*/state.bin")))
 		if len(snapshots) == 0 || migrate.Needed(before) != (s.format == 1) {
-			t.Fatalf("the sample has %d Raft snapshots; of format 1: %t", len(snapshots), migrate.Needed(before))
+			t.Fatalf("the sample has %d Raft snapshots, and needs migration = %t; want at least one snapshot, and a migration only for format 1",
+				len(snapshots), migrate.Needed(before))
 		}
+
 		m := newMesh(s)
 		m.start("p1")
-		m.checkSessions("p1") // by its own copy of the state
+		m.checkSessions("p1") // no control node runs yet, so p1 uses its own copy of the state
 		s.checkSignInTime()
+
 		m.start(control...)
 		m.ask("renew the administrator", m.renewAdmin, control...)
 		m.start("p2")
-		m.checkSessions("p2") // it has joined by the sample's key
+		m.checkSessions("p2") // p2 has joined with the sample's key
 		if s.format >= 5 {
 			m.checkOutboxIsDelivered(control)
 			m.checkAdminSessions()
@@ -231,36 +240,40 @@ func TestSampleDirectoriesStart(t *testing.T) {
 			m.checkSnapshotTime(control)
 			m.checkSignedRevocationIsCommitted()
 		}
+
 		m.checkAuditLog(control)
 		m.checkHistory(control)
 		if s.format == 1 {
-			m.eventually("a Raft snapshot that 0.1 cannot read", func() error {
+			m.eventually("a new Raft snapshot exists, which 0.1 cannot read", func() error {
 				if slices.Equal(snapshots, must.Get(filepath.Glob(s.path("c2/raft/snapshots/*[0-9]/state.bin")))) {
 					return errors.New("there is none")
 				}
 				return nil
 			})
 		}
+
 		m.stop("p2", "p1", "c3", "c2", "c1")
 
-		// The nodes stop at different revisions. What the migration writes must be the same on all.
+		// The nodes stop at different revisions, but the records that the migration writes must be the same on
+		// all of them.
 		var first map[string]string
 		for _, name := range control {
 			entries, at := s.stored(name)
-			s.checkWhole(entries, at, s.member(name))
+			s.checkMigratedState(entries, at, s.member(name))
 			have := values(entries, state.PathManifest, state.PrefixBlob, state.PrefixPastManifest,
 				state.PrefixSecret+"control/", state.PrefixAuthority, state.PrefixRevocation)
 			if first == nil {
 				first = have
 			}
 			if !maps.Equal(first, have) {
-				t.Errorf("the state of %s differs from that of c1", name)
+				t.Errorf("the migrated state of %s differs from the state of c1, want them equal", name)
 			}
 		}
+
 		for key, value := range values(before, "") {
 			converted := s.format == 1 && (key == state.PathManifest || strings.HasPrefix(key, state.PrefixBlob))
 			if have, compared := first[key]; compared && !converted && have != value {
-				t.Errorf("%s was written again", key)
+				t.Errorf("record %s was rewritten, want it unchanged", key)
 			}
 		}
 	})
@@ -286,7 +299,8 @@ func (m *mesh) renewAdmin(ctx context.Context, conn grpc.ClientConnInterface, o 
 	return must.Get(x509.ParseCertificate(resp.Certificate)).CheckSignatureFrom(must.Get(p.OwnRoot()))
 }
 
-// checkAuditLog finds old records, also one that the proxy had not shipped, and verifies all logs.
+// checkAuditLog checks that old records are found, including one that the proxy had not shipped yet, and
+// that all logs verify.
 func (m *mesh) checkAuditLog(control []string) {
 	m.t.Helper()
 	want := []string{"revoke.user", "/spooled"}
@@ -296,6 +310,7 @@ func (m *mesh) checkAuditLog(control []string) {
 	if m.format >= 3 {
 		want = append(want, "/packed")
 	}
+
 	var nodes []*iapmeshv1.Node
 	m.ask("list the nodes", func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
 		resp, err := iapmeshv1.NewClusterServiceClient(conn).GetStatus(ctx, &iapmeshv1.GetStatusRequest{}, o...)
@@ -305,6 +320,7 @@ func (m *mesh) checkAuditLog(control []string) {
 		}
 		return err
 	}, control...)
+
 	aggregator := nodes[slices.IndexFunc(nodes, func(n *iapmeshv1.Node) bool { return n.Name == "c1" })]
 	m.ask("the audit log", func(ctx context.Context, conn grpc.ClientConnInterface, _ ...grpc.CallOption) error {
 		client, missing := iapmeshv1.NewAuditServiceClient(conn), slices.Clone(want)
@@ -333,15 +349,17 @@ func TestSampleSnapshotFilesRestore(t *testing.T) {
 		snapshot, err := snapshotfile.Open(t.Context(), s.path("mesh.snapshot"), node.SealedDirectory("", nil, 0))
 		check(t, err)
 		if (len(snapshot.Notes) > 0) != (s.format == 1) {
-			t.Errorf("notes: %q", snapshot.Notes)
+			t.Errorf("snapshot notes = %q, want notes only for format 1", snapshot.Notes)
 		}
+
 		c := newMesh(s).configs["c2"]
 		c.Name = "c9"
 		_, err = bootstrap.Restore(t.Context(), bootstrap.RestoreConfig{Config: c, Snapshot: snapshot, Sign: s.sign,
 			Now: s.now})
 		check(t, err)
+
 		entries, at := s.stored("c2")
-		s.checkWhole(entries, at, s.member("c2"))
+		s.checkMigratedState(entries, at, s.member("c2"))
 	})
 }
 
@@ -349,24 +367,29 @@ func TestSampleDirectoriesRecover(t *testing.T) {
 	t.Parallel()
 	eachFormat(t, []string{"c2"}, func(t *testing.T, s *sample) {
 		c := bootstrap.RecoverConfig{Config: newMesh(s).configs["c2"], Sign: s.sign, Now: s.now}
+
 		mark := filepath.Join(s.engine("c2").Dir, "catch-up")
 		check(t, os.WriteFile(mark, []byte("1000000"), 0o600))
 		if _, err := bootstrap.Recover(t.Context(), c); err == nil || !strings.Contains(err.Error(), mark) {
-			t.Fatalf("from a node that was stopped while it caught up: %v", err)
+			t.Fatalf("Recover from a node that was stopped while catching up: got error %v, want one that names the catch-up file",
+				err)
 		}
+
 		check(t, os.Remove(mark))
 		_, err := bootstrap.Recover(t.Context(), c)
 		check(t, err)
+
 		entries, at := s.stored("c2")
-		s.checkWhole(entries, at, s.member("c2"))
+		s.checkMigratedState(entries, at, s.member("c2"))
 	})
 }
 
-func TestANodeThatCannotMigrateWritesNothing(t *testing.T) {
+func TestRefusedMigrationLeavesDataDirectoryUnchanged(t *testing.T) {
 	t.Parallel()
 	s := unpack(t, 1, "c2")
 	entries, _ := s.stored("c2")
-	entries = with(entries, cedar(`permit (principal, action == Action::"tcp", resource);`))
+	entries = withResources(entries, cedar(`permit (principal, action == Action::"tcp", resource);`))
+
 	engine := s.engine("c2")
 	check(t, os.RemoveAll(engine.Dir))
 	check(t, raftstore.RunAlone(t.Context(), engine, "127.0.0.1:1",
@@ -378,10 +401,10 @@ func TestANodeThatCannotMigrateWritesNothing(t *testing.T) {
 
 	err := newMesh(s).node("c2").Run(t.Context())
 	if !errors.Is(err, migrate.ErrRefused) || !strings.Contains(err.Error(), `Action::"tcp"`) {
-		t.Errorf("the node ended with %v", err)
+		t.Errorf("Run: got error %v, want ErrRefused that names Action::\"tcp\"", err)
 	}
 	if diff := cmp.Diff(before, fileSums(t, s.path("c2"))); diff != "" {
-		t.Errorf("files differ:\n%s", diff)
+		t.Errorf("files changed (-before +after):\n%s", diff)
 	}
 }
 

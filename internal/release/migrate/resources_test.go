@@ -19,7 +19,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// stored is a resource as 0.1 stored it. fields begin with a comma.
+// stored returns a resource as release 0.1 stored it. fields is a JSON fragment that begins with a comma.
 func stored(kind, name, fields string) *iapmeshv1.Resource {
 	return &iapmeshv1.Resource{Kind: kind, Name: name,
 		Spec: fmt.Appendf(nil, `{"kind":%q,"name":%q%s}`, kind, name, fields)}
@@ -34,8 +34,9 @@ func cedar(text string) *iapmeshv1.Resource {
 	return stored("Policy", "p", `,"cedar":`+string(must.Get(json.Marshal(`@id("p") `+text))))
 }
 
-// with returns a state whose configuration has these resources, too, or instead of those of their names.
-func with(entries []store.Entry, resources ...*iapmeshv1.Resource) []store.Entry {
+// withResources returns a copy of the state whose configuration includes these resources, replacing any
+// withResources the same kind and name.
+func withResources(entries []store.Entry, resources ...*iapmeshv1.Resource) []store.Entry {
 	entries = slices.Clone(entries)
 	at := slices.IndexFunc(entries, func(e store.Entry) bool { return e.Key == state.PathManifest })
 	var m iapmeshv1.Manifest
@@ -55,18 +56,19 @@ func with(entries []store.Entry, resources ...*iapmeshv1.Resource) []store.Entry
 
 type resources = []*iapmeshv1.Resource
 
-func TestResources(t *testing.T) {
+func TestConvertMigratesOrRefusesRelease01Resources(t *testing.T) {
 	t.Parallel()
 	s := unpack(t, 1, "c2")
 	entries, at := s.stored("c2")
 	keys := migrate.KeysOf(s.member("c2"))
 	open, closed := route("x", `,"allow":[{"anyone":true}]`), route("x", "")
 	const all = `(principal, action, resource == Route::"x") `
+
 	for name, c := range map[string]struct {
 		resources resources
-		allowed   bool   // eng GET x /a
-		note      string // a part of one
-		refused   string // a part of the error
+		allowed   bool   // whether a member of eng may GET /a on route x
+		note      string // substring of a migration note
+		refused   string // substring of the error
 	}{
 		"allow with a country": {resources: resources{route("x", `,"allow":[{"anyone":true,"countries":["FR"]}]`)},
 			note: "Route/x: allow[0] is removed"},
@@ -112,32 +114,33 @@ func TestResources(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			result, err := migrate.Convert(with(entries, c.resources...), at, keys)
+			result, err := migrate.Convert(withResources(entries, c.resources...), at, keys)
 			if c.refused != "" {
 				if !errors.Is(err, migrate.ErrRefused) || !strings.Contains(err.Error(), c.refused) {
-					t.Fatalf("error %v, want one with %q", err, c.refused)
+					t.Fatalf("Convert: got error %v, want ErrRefused containing %q", err, c.refused)
 				}
 				return
 			}
+
 			check(t, err)
 			d := decide(must.Get(state.Build(result.Entries, at)).Config, "eng GET x /a", s.Time)
 			if d.Allow != c.allowed || len(d.Errors) > 0 || strings.HasPrefix(d.Reason, "refused") {
-				t.Errorf("%+v, want allowed %t", d, c.allowed)
+				t.Errorf("decision = %+v, want allowed = %t and no errors", d, c.allowed)
 			}
 			if notes := strings.Join(result.Notes, "\n"); !strings.Contains(notes, c.note) {
-				t.Errorf("no note has %q:\n%s", c.note, notes)
+				t.Errorf("no migration note contains %q; notes:\n%s", c.note, notes)
 			}
 		})
 	}
 }
 
-func TestSessionsLastAnHourByDefault(t *testing.T) {
+func TestMigratedSessionMaxDefaultsToOneHour(t *testing.T) {
 	t.Parallel()
 	s := unpack(t, 1, "c2")
 	entries, at := s.stored("c2")
-	entries = with(entries, stored("Settings", "mesh", `,"issuer":"https://a.test","sign_in_host":"a.test"`))
+	entries = withResources(entries, stored("Settings", "mesh", `,"issuer":"https://a.test","sign_in_host":"a.test"`))
 	result := must.Get(migrate.Convert(entries, at, migrate.KeysOf(s.member("c2"))))
 	if got := must.Get(state.Build(result.Entries, at)).Config.Settings.Session.Max; got != resource.Duration(time.Hour) {
-		t.Errorf("session.max is %v", time.Duration(got))
+		t.Errorf("session.max = %v, want 1h", time.Duration(got))
 	}
 }

@@ -34,11 +34,11 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// sample is what a released program has stored, unpacked: see testdata/README.md.
+// sample is an unpacked copy of the data that a released version stored. See testdata/README.md.
 type sample struct {
-	Time    time.Time         // when its nodes stopped
-	Cookies map[string]string // sessions
-	Ports   map[string]int    // of the nodes, as they advertised them
+	Time    time.Time         // when the sample's nodes stopped
+	Cookies map[string]string // session cookies, by name
+	Ports   map[string]int    // the port that each node advertised
 
 	t        *testing.T
 	format   int
@@ -71,17 +71,19 @@ func unpack(t *testing.T, format int, nodes ...string) *sample {
 	s := &sample{t: t, format: format, dir: t.TempDir()}
 	archive := must.Get(zip.OpenReader(fmt.Sprintf("testdata/format%d.zip", format)))
 	defer archive.Close()
+
 	for _, f := range archive.File {
 		if top, _, below := strings.Cut(f.Name, "/"); !f.FileInfo().IsDir() && (!below || slices.Contains(nodes, top)) {
 			check(t, unpackFile(f, s.path(f.Name)))
 		}
 	}
+
 	check(t, json.Unmarshal(must.Get(os.ReadFile(s.path("sample.json"))), s))
 	s.unpacked = time.Now()
 	return s
 }
 
-// unpackFile leaves holes for zeros: logs take their whole size at once.
+// unpackFile extracts f as a sparse file, because logs are preallocated at their full size.
 func unpackFile(f *zip.File, path string) error {
 	if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
 		return err
@@ -89,6 +91,7 @@ func unpackFile(f *zip.File, path string) error {
 	in, out := must.Get(f.Open()), must.Get(os.OpenFile(path, os.O_CREATE|os.O_WRONLY, 0o600))
 	defer in.Close()
 	defer out.Close()
+
 	block, zeros := make([]byte, 64<<10), make([]byte, 64<<10)
 	for at := int64(0); ; {
 		n, err := io.ReadFull(in, block)
@@ -105,7 +108,8 @@ func unpackFile(f *zip.File, path string) error {
 
 func (s *sample) path(name string) string { return filepath.Join(s.dir, filepath.FromSlash(name)) }
 
-// now goes on from when the sample was made, so that its certificates and sessions never expire.
+// now returns a time that continues from when the sample was made, so that its certificates and sessions
+// never expire.
 func (s *sample) now() time.Time { return s.Time.Add(time.Since(s.unpacked)) }
 
 func (s *sample) identity(name string) *identity.Identity {
@@ -127,7 +131,7 @@ func (s *sample) engine(name string) raftstore.Config {
 	return raftstore.Config{Dir: id.Path(node.RaftDir), NodeID: id.NodeID, Seal: id.Sealer}
 }
 
-// stored is the state of a stopped control node, as it is on disk.
+// stored reads the state of a stopped control node from its disk.
 func (s *sample) stored(name string) ([]store.Entry, store.Revision) {
 	s.t.Helper()
 	entries, at, err := raftstore.Read(s.t.Context(), s.engine(name))
@@ -135,21 +139,23 @@ func (s *sample) stored(name string) ([]store.Entry, store.Revision) {
 	return entries, at
 }
 
-// checkWhole compares a state in the present format with what the sample's mesh had.
-func (s *sample) checkWhole(entries []store.Entry, at store.Revision, m seal.Member) *state.View {
+// checkMigratedState checks that a state in the current format has everything that the sample's mesh had.
+func (s *sample) checkMigratedState(entries []store.Entry, at store.Revision, m seal.Member) *state.View {
 	t := s.t
 	t.Helper()
 	for _, e := range entries {
 		// Release 0.1 used the prefix of the receipts for another kind of record.
 		if migrate.Needed([]store.Entry{e}) || s.format < 7 && strings.HasPrefix(e.Key, "receipt/") {
-			t.Errorf("%s is still there", e.Key)
+			t.Errorf("old-format record %s remains after the migration, want it removed", e.Key)
 		}
 	}
+
 	v, err := state.Build(entries, at)
 	check(t, err)
 	s.checkSecrets(v.Keyring, m)
 	s.checkDecisions(v.Config)
 	s.checkFields(v.Config)
+
 	if s.format >= 3 {
 		s.checkFeatures(v, m)
 	}
@@ -162,19 +168,21 @@ func (s *sample) checkWhole(entries []store.Entry, at store.Revision, m seal.Mem
 	if s.format >= 6 {
 		s.checkFeaturesOf06(v)
 	}
+
 	if r := v.Keyring.Revocations[keyring.RevokeSubject]["idp/bob"]; r == nil || !r.Block || r.Reason != "left" {
-		t.Errorf("the block of bob is %+v", r)
+		t.Errorf("revocation of bob = %+v, want a block with the reason \"left\"", r)
 	}
 	if key := s.key(v.Keyring, "edge.key"); key.Name != "edge" {
-		t.Errorf("the provisioning key is %+v", key)
+		t.Errorf("provisioning key = %+v, want the name edge", key)
 	}
+
 	var names []string
 	for _, n := range v.Keyring.Nodes {
 		names = append(names, n.Name)
 	}
 	for name := range s.Ports {
 		if !slices.Contains(names, name) {
-			t.Errorf("node %s is not among %v", name, names)
+			t.Errorf("node %s is missing from the migrated nodes %v", name, names)
 		}
 	}
 	return v
@@ -198,12 +206,14 @@ func (s *sample) checkSecrets(k *keyring.Snapshot, m seal.Member) {
 	for name, secret := range k.Secrets {
 		var err error
 		if values[name], err = m.Open(k, secret.RecipientGroup, secret.Name); err != nil {
-			t.Errorf("secret %s: %v", name, err)
+			t.Errorf("cannot decrypt secret %s: %v", name, err)
 		}
 	}
+
 	if got := string(values["proxies/user-client"]); got != "the client secret of the sample" {
-		t.Errorf("the client secret is %q", got)
+		t.Errorf("client secret = %q, want the sample's client secret", got)
 	}
+
 	ca := k.ActiveAuthority()
 	for _, name := range []string{"control/ca-" + ca.Serial, "control/sign-ins", "proxies/handoff", "gossip/ring",
 		"assert/eu/_/" + k.ActiveAssertionKey("eu", "").KID} {
@@ -211,13 +221,14 @@ func (s *sample) checkSecrets(k *keyring.Snapshot, m seal.Member) {
 			t.Fatalf("secret %s is missing", name)
 		}
 	}
+
 	key := ed25519.NewKeyFromSeed(values["control/ca-"+ca.Serial])
 	if !key.Public().(ed25519.PublicKey).Equal(must.Get(s.profile().OwnRoot()).PublicKey) {
-		t.Error("the CA's key is not that of the root which the administrator trusts")
+		t.Error("the CA's key does not match the root in the administrator's profile")
 	}
 }
 
-// checkDecisions expects what the sample's own release decided.
+// checkDecisions checks that the policy makes the same decisions as the sample's own release did.
 func (s *sample) checkDecisions(c *resource.Configuration) {
 	s.t.Helper()
 	for request, allowed := range map[string]bool{
@@ -228,12 +239,13 @@ func (s *sample) checkDecisions(c *resource.Configuration) {
 		"eng GET wiki /": true, "eng POST wiki /": false, "eng GET wiki /private/x": false, "nobody GET wiki /": false,
 	} {
 		if d := decide(c, request, s.Time); d.Allow != allowed || len(d.Errors) > 0 {
-			s.t.Errorf("%s: %+v, want allowed %t", request, d, allowed)
+			s.t.Errorf("decision for %q = %+v, want allowed = %t", request, d, allowed)
 		}
 	}
 }
 
-// decide decides "GROUP METHOD ROUTE PATH". The group nobody has not signed in.
+// decide evaluates a request of the form "GROUP METHOD ROUTE PATH". The group "nobody" means an anonymous
+// user.
 func decide(c *resource.Configuration, request string, now time.Time) policy.Decision {
 	words := strings.Fields(request)
 	r := policy.Request{Anonymous: words[0] == "nobody", Method: words[1], Route: words[2], Path: words[3],
@@ -252,11 +264,13 @@ func (s *sample) checkFields(c *resource.Configuration) {
 		Token, Max, GroupKeys                     time.Duration
 		ServiceGroups                             []string
 	}
+
 	want := fields{PublicHost: "upstream", ClientSecret: "client", Token: 45 * time.Minute, Max: 8 * time.Hour,
 		GroupKeys: 240 * time.Hour, ServiceGroups: []string{"batch"}}
 	if s.format == 1 {
 		want.AppHost, want.PublicHost, want.Groups, want.Max = "upstream", "", "all", want.Token
 	}
+
 	_, groupKeys, _ := c.Settings.SecretRotation()
 	if diff := cmp.Diff(want, fields{
 		c.Route("app").Host, c.Route("public").Host, c.Route("app").Assertion.Groups,

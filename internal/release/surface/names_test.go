@@ -53,11 +53,11 @@ func compileAPIWith(t *testing.T, dir, api, internalPath, internal string) []*ty
 	return []*types.Package{compile("m/"+dir, api, onePackage{id})}
 }
 
-func TestNewNamesNeedAReason(t *testing.T) {
+func TestNewExportedNamesMustBeListedWithReason(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		dir, api, internal, list string
-		replace                  [2]string // in the released source
+		replace                  [2]string // old and new text to replace in the released source
 		want                     string
 	}{
 		"unchanged":               {},
@@ -88,13 +88,13 @@ func TestNewNamesNeedAReason(t *testing.T) {
 
 			got := surface.CheckNewNames(released, current, tc.list)
 			if len(got) != min(len(tc.want), 1) || tc.want != "" && !strings.HasPrefix(got[0], tc.want) {
-				t.Errorf("findings are %q, want %q", got, tc.want)
+				t.Errorf("CheckNewNames = %q, want one finding that starts with %q (empty means none)", got, tc.want)
 			}
 		})
 	}
 }
 
-func TestMovedTypesAreCompared(t *testing.T) {
+func TestMovedTypesAreComparedWithReleasedVersion(t *testing.T) {
 	t.Parallel()
 	const (
 		declarations = "type Kind int; const Full Kind = 1; type Check struct{ Next []*Check; Size int }\n" +
@@ -122,7 +122,7 @@ type (Kind = id.Kind; Check = id.Check; Reader = id.Reader); const Full = id.Ful
 
 		got := moves.Breaks("m", []string{cmp.Or(tc.apidiff, "- ./api.Check: changed from Check to Check")})
 		if (len(got) == 0) != (tc.want == "") || !strings.Contains(strings.Join(got, "\n"), tc.want) {
-			t.Errorf("%s: findings are %q, want %q", name, got, tc.want)
+			t.Errorf("%s: findings = %q, want them to contain %q (empty means none)", name, got, tc.want)
 		}
 	}
 }

@@ -21,7 +21,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/release/surface"
 )
 
-// edit is one change of a text, and a part of what it must be reported as. Empty: it breaks nothing.
+// edit is one replacement in a text: the substring `old` becomes `with`. want is a substring of the
+// expected report; empty means that the edit breaks nothing.
 type edit struct{ old, with, want string }
 
 func checkEdits(t *testing.T, text string, read func(string) (surface.Surface, error), edits map[string]edit) {
@@ -30,11 +31,12 @@ func checkEdits(t *testing.T, text string, read func(string) (surface.Surface, e
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for name, e := range edits {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			if !strings.Contains(text, e.old) {
-				t.Fatalf("the text has no %q", e.old)
+				t.Fatalf("the text does not contain %q, so the edit would change nothing", e.old)
 			}
 			current, err := read(strings.Replace(text, e.old, e.with, 1))
 			if err != nil {
@@ -49,13 +51,13 @@ func checkEdits(t *testing.T, text string, read func(string) (surface.Surface, e
 func checkReported(t *testing.T, breaks []string, want string) {
 	t.Helper()
 	if got := strings.Join(breaks, "\n"); !strings.Contains(got, want) || want == "" && got != "" {
-		t.Errorf("got %q, want %q", got, want)
+		t.Errorf("reported breaks = %q, want them to contain %q (empty means none)", got, want)
 	}
 }
 
-func TestCommands(t *testing.T) {
+func TestCommandsDetectsBreakingChanges(t *testing.T) {
 	t.Parallel()
-	// The second word is an argument, the third a required flag.
+	// In a command's Use string, the second word is an argument, and the third is a required flag.
 	needs := func(cmd *cobra.Command) (arguments []string, flags []*pflag.Flag) {
 		words := strings.Fields(cmd.Use)
 		if len(words) > 2 {
@@ -63,6 +65,7 @@ func TestCommands(t *testing.T) {
 		}
 		return words[1:min(len(words), 2)], flags
 	}
+
 	read := func(change func(root, get *cobra.Command)) surface.Surface {
 		root, get := &cobra.Command{Use: "x"}, &cobra.Command{Use: "get [NAME]", Hidden: true}
 		root.AddCommand(get)
@@ -72,6 +75,7 @@ func TestCommands(t *testing.T) {
 		change(root, get)
 		return surface.Commands(root, needs)
 	}
+
 	type command = *cobra.Command
 	for name, tc := range map[string]struct {
 		change func(root, get command)
@@ -93,13 +97,13 @@ func TestCommands(t *testing.T) {
 			root.AddCommand(&cobra.Command{Use: "put NAME"})
 		}, ""},
 	} {
-		t.Run(name, func(t *testing.T) { // not parallel: cobra has state of its own
+		t.Run(name, func(t *testing.T) { // not parallel, because cobra has global state
 			checkReported(t, surface.Breaks(read(func(_, _ command) {}), read(tc.change)), tc.want)
 		})
 	}
 }
 
-func TestFields(t *testing.T) {
+func TestFieldsListsConfigPathsAndTypes(t *testing.T) {
 	t.Parallel()
 	type item struct {
 		Port  int        `yaml:"port,filled" json:"number,omitempty"`
@@ -112,19 +116,21 @@ func TestFields(t *testing.T) {
 		Line   int              `yaml:",line"`
 		Unread bool             `yaml:"-"`
 	}
+
 	want := map[string]string{
 		"f": "struct", "f.items": "map", "f.items.*": "struct",
 		"f.items.*.port": "int", "f.items.*.port, in JSON": "number", "f.items.*.addr": "text: Addr",
 		"f.items.*.inner": "slice", "f.items.*.inner[]": "struct",
 		"f.hosts": "slice", "f.hosts[]": "string", "f.hosts, as one element": "", "f.hosts, empty": "",
 	}
+
 	got := surface.Fields(map[string]reflect.Type{"f": reflect.TypeFor[file]()})
 	if diff := cmp.Diff(want, got.Offers); diff != "" {
-		t.Error(diff)
+		t.Errorf("Offers (-want +got):\n%s", diff)
 	}
 }
 
-func TestMetrics(t *testing.T) {
+func TestMetricsDetectsBreakingChanges(t *testing.T) {
 	t.Parallel()
 	const source = `package p
 import prom "github.com/prometheus/client_golang/prometheus"
@@ -158,30 +164,34 @@ func histogram(name string, labels []string) { prom.NewHistogramVec(prom.Histogr
 	})
 }
 
-// TestMetricsFindsAllThatAreDocumented fails if metrics are declared in a way that Metrics does not see.
-func TestMetricsFindsAllThatAreDocumented(t *testing.T) {
+// This test fails if a metric is declared in a way that Metrics does not recognize.
+func TestMetricsFindsEveryDocumentedMetric(t *testing.T) {
 	t.Parallel()
 	found, err := surface.Metrics(os.DirFS("../../.."))
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	page, err := os.ReadFile("../../../docs/metrics.md")
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	cells := strings.Join(regexp.MustCompile("(?m)^\\| `iapmesh_[^|]*").FindAllString(string(page), -1), " ")
 	names := regexp.MustCompile(`iapmesh_\w+`).FindAllString(cells, -1)
 	if len(names) < 50 {
-		t.Fatalf("metrics.md has only %d metrics: does the pattern still fit?", len(names))
+		t.Fatalf("found %d metrics in metrics.md, want at least 50: check that the pattern still matches its tables",
+			len(names))
 	}
+
 	for _, name := range names {
 		if found.Offers[name] == "" {
-			t.Errorf("%s is not found in the source", name)
+			t.Errorf("Metrics does not find the documented metric %s in the source", name)
 		}
 	}
 }
 
-func TestProvider(t *testing.T) {
+func TestProviderDetectsBreakingSchemaChanges(t *testing.T) {
 	t.Parallel()
 	const schema = `{"provider_schemas": {"x": {
 		"provider": {"block": {"attributes": {"profile": {"type": "string", "optional": true}}}},
@@ -207,7 +217,7 @@ func TestProvider(t *testing.T) {
 		})
 }
 
-func TestProviderWithDynamicAttributes(t *testing.T) {
+func TestProviderDetectsBreakingChangesInDynamicAttributes(t *testing.T) {
 	t.Parallel()
 	const (
 		frame = `{"provider_schemas": {"x": {"resource_schemas": {"route": {"block": {"attributes": {"allow": %s}}}}}}}`
@@ -220,6 +230,7 @@ func TestProviderWithDynamicAttributes(t *testing.T) {
 			"\\n  - `anyone` (Boolean) no sign-in\\n  - `claims` (Map of List of String)\\n  - `tls` (Object)" +
 			"\\n  - `tls.secret` (String, required) a name\"}"
 	)
+
 	read := func(attribute string) surface.Surface {
 		s, err := surface.Provider(fmt.Appendf(nil, frame, attribute))
 		if err != nil {
@@ -227,6 +238,7 @@ func TestProviderWithDynamicAttributes(t *testing.T) {
 		}
 		return s
 	}
+
 	for name, e := range map[string]struct{ old, with, want string }{
 		"the same keys": {"", "", ""},
 		"removed key":   {"`anyone`", "`all`", "route.allow.anyone: removed"},
@@ -239,7 +251,7 @@ func TestProviderWithDynamicAttributes(t *testing.T) {
 		for _, released := range []string{typed, dynamic} {
 			got := strings.Join(surface.Breaks(read(released), read(strings.Replace(dynamic, e.old, e.with, 1))), "\n")
 			if !strings.Contains(got, e.want) || e.want == "" && got != "" {
-				t.Errorf("%s: got %q, want %q", name, got, e.want)
+				t.Errorf("%s: reported breaks = %q, want them to contain %q (empty means none)", name, got, e.want)
 			}
 		}
 	}
@@ -250,12 +262,12 @@ func TestProviderWithDynamicAttributes(t *testing.T) {
 		object: false, dynamic: true, strings.Replace(object, "(Boolean)", "(Boolean, required)", 1): true,
 	} {
 		if got := surface.Breaks(empty, read(now)); len(got) > 0 != breaks {
-			t.Errorf("from an object without keys to %s: %q", now, got)
+			t.Errorf("breaks from an object without keys to %s = %q, want breaking = %v", now, got, breaks)
 		}
 	}
 }
 
-func TestModules(t *testing.T) {
+func TestModulesDetectsBreakingChanges(t *testing.T) {
 	t.Parallel()
 	const text = `variable "short" { default = 1 }
 variable "name" {
@@ -278,7 +290,7 @@ output "url" {
 	})
 }
 
-func TestChart(t *testing.T) {
+func TestChartDetectsBreakingValuesChanges(t *testing.T) {
 	t.Parallel()
 	const schema = `{"definitions": {"strings": {"type": "array", "items": {"type": "string"}}},
 		"properties": {"join": {"properties": {"addresses": {"$ref": "#/definitions/strings"}}},
@@ -296,12 +308,12 @@ func TestChart(t *testing.T) {
 		})
 }
 
-// onePackage is what another package can import.
+// onePackage is a types.Importer that returns the same package for every path.
 type onePackage struct{ *types.Package }
 
 func (p onePackage) Import(string) (*types.Package, error) { return p.Package, nil }
 
-func TestExposedTypes(t *testing.T) {
+func TestExposedTypesDetectsBreakingChanges(t *testing.T) {
 	t.Parallel()
 	const (
 		public = `package api; import "m/internal/id"; type Server struct{}; func (*Server) Users() map[string][]id.User`
@@ -312,6 +324,7 @@ func (r Revision) After(other Revision) Clock
 type Clock interface { Now() int }
 type Private struct { Name string }`
 	)
+
 	check := func(path, text string, imports types.Importer) (*types.Package, error) {
 		fset := token.NewFileSet()
 		file, err := parser.ParseFile(fset, "a.go", text, 0)
@@ -320,6 +333,7 @@ type Private struct { Name string }`
 		}
 		return (&types.Config{Importer: imports, IgnoreFuncBodies: true}).Check(path, fset, []*ast.File{file}, nil)
 	}
+
 	checkEdits(t, inner, func(text string) (surface.Surface, error) {
 		id, err := check("m/internal/id", text, nil)
 		if err != nil {

@@ -19,10 +19,11 @@ func change(reset, more bool, paths ...string) *iapmeshv1.FollowResponse {
 	return &iapmeshv1.FollowResponse{Message: &iapmeshv1.FollowResponse_Change{Change: c}}
 }
 
-func TestFilter(t *testing.T) {
+func TestFilterDropsUnneededRecordsAndCountsTraffic(t *testing.T) {
 	t.Parallel()
 	own, other, ca := state.NodePath("own"), state.NodePath("other"), state.AuthorityPath("1")
 	pong := &iapmeshv1.FollowResponse{Message: &iapmeshv1.FollowResponse_Pong{Pong: &iapmeshv1.Pong{Nonce: 3}}}
+
 	for name, c := range map[string]struct {
 		sent, want      *iapmeshv1.FollowResponse
 		commits, resets int64
@@ -40,15 +41,17 @@ func TestFilter(t *testing.T) {
 			if err == nil {
 				err = f.Unmarshal(data, got)
 			}
+
 			if diff := cmp.Diff(c.want, got, protocmp.Transform()); err != nil || diff != "" {
-				t.Errorf("%v (-want +got):\n%s", err, diff)
+				t.Errorf("filtered message (error: %v) (-want +got):\n%s", err, diff)
 			}
+
 			want := [3]int64{0, c.commits, c.resets}
 			if c.sent != pong {
 				want[0] = int64(proto.Size(c.sent))
 			}
 			if got := [3]int64{f.bytes.Load(), f.commits.Load(), f.resets.Load()}; got != want {
-				t.Errorf("bytes, commits and resets: %v, want %v", got, want)
+				t.Errorf("counted bytes, commits and resets = %v, want %v", got, want)
 			}
 		})
 	}

@@ -16,18 +16,19 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/hosts"
 )
 
-func TestHostsReachEachOtherUntilTheNetworkIsBroken(t *testing.T) {
+func TestHostsConnectAcrossPartitionHealAndMove(t *testing.T) {
 	t.Parallel()
 	one, two, three := netip.MustParseAddr("10.1.0.1"), netip.MustParseAddr("10.2.0.1"),
 		netip.MustParseAddr("10.2.0.3")
 	n, err := hosts.New(hosts.Place{Name: "one", Region: "eu", Address: one},
 		hosts.Place{Name: "two", Region: "us", Address: two})
 	if fault.Is(err, fault.Unavailable) {
-		t.Skipf("this machine or user cannot make hosts: %v", err)
+		t.Skipf("this machine or user cannot create network namespaces: %v", err)
 	}
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	n.Delay = func(from, to string) time.Duration {
 		if from != to {
 			return 5 * time.Millisecond
@@ -51,7 +52,8 @@ func TestHostsReachEachOtherUntilTheNetworkIsBroken(t *testing.T) {
 			_ = c.Close()
 		}
 	}()
-	ask := func(at netip.Addr, within time.Duration) error {
+
+	connect := func(at netip.Addr, within time.Duration) error {
 		ctx, cancel := context.WithTimeout(t.Context(), within)
 		defer cancel()
 		c, err := n.Host("one").Dial(ctx, "tcp", netip.AddrPortFrom(at, 80).String())
@@ -60,27 +62,31 @@ func TestHostsReachEachOtherUntilTheNetworkIsBroken(t *testing.T) {
 		}
 		defer c.Close()
 		if text, err := io.ReadAll(c); err != nil || string(text) != "hello" {
-			t.Errorf("read %q, %v", text, err)
+			t.Errorf("server greeting = %q (error: %v), want \"hello\"", text, err)
 		}
 		return nil
 	}
+
 	const long, short = time.Minute, 300 * time.Millisecond
-	if err := ask(two, long); err != nil {
+	if err := connect(two, long); err != nil {
 		t.Error(err)
 	}
+
 	n.Break(hosts.Cut("eu", "us"))
-	if err := ask(two, short); err == nil {
-		t.Error("reached over a way that is cut")
+	if err := connect(two, short); err == nil {
+		t.Error("the connection succeeded across a partition, want an error")
 	}
+
 	n.Break()
-	if err := ask(two, long); err != nil {
-		t.Errorf("the way is whole again: %v", err)
+	if err := connect(two, long); err != nil {
+		t.Errorf("connection after the partition healed: got error %v, want success", err)
 	}
+
 	if err := n.Host("two").Move(three); err != nil {
 		t.Fatal(err)
 	}
-	if err := ask(three, long); err != nil {
-		t.Errorf("at the new address: %v", err)
+	if err := connect(three, long); err != nil {
+		t.Errorf("connection to the host's new address: got error %v, want success", err)
 	}
 
 	c := exec.Command("cat", "/proc/net/fib_trie")
@@ -91,6 +97,7 @@ func TestHostsReachEachOtherUntilTheNetworkIsBroken(t *testing.T) {
 	}
 	if err := c.Wait(); err != nil || !strings.Contains(out.String(), three.String()) ||
 		strings.Contains(out.String(), one.String()) {
-		t.Errorf("a process of the host sees %v:\n%s", err, out.String())
+		t.Errorf("routing table of a process on host two (error: %v), want its own address and not that of host one:\n%s",
+			err, out.String())
 	}
 }

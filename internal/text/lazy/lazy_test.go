@@ -7,18 +7,18 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/lazy"
 )
 
-func TestInvalidPatternFailsTestsEvenIfUnused(t *testing.T) {
+func TestMustCompilePanicsImmediatelyInTests(t *testing.T) {
 	t.Parallel()
 	defer func() {
 		if recover() == nil {
-			t.Error("MustCompile accepted an invalid pattern")
+			t.Error("MustCompile accepted an invalid pattern, want a panic")
 		}
 	}()
 
 	lazy.MustCompile("(")
 }
 
-func TestProgramParsesOnceOnFirstUse(t *testing.T) { // not parallel: it changes os.Args
+func TestParseRunsOnceOnFirstUseOutsideTests(t *testing.T) { // not parallel: it changes os.Args
 	args := os.Args
 	os.Args = []string{"iapmesh"}
 	t.Cleanup(func() { os.Args = args })
@@ -29,11 +29,11 @@ func TestProgramParsesOnceOnFirstUse(t *testing.T) { // not parallel: it changes
 		return len(source)
 	}, "abc")
 	if calls != 0 {
-		t.Fatal("parsed before the first use")
+		t.Fatal("the parse function ran before the first use, want it deferred")
 	}
 
 	if got := length(); got != 3 {
-		t.Errorf("got %d, want 3", got)
+		t.Errorf("parsed value = %d, want 3", got)
 	}
 	if allocs := testing.AllocsPerRun(100, func() { length() }); allocs != 0 || calls != 1 {
 		t.Errorf("%v allocations per use and %d calls to parse, want 0 and 1", allocs, calls)

@@ -8,7 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 )
 
-func TestPhrases(t *testing.T) {
+func TestPhraseFormatsCountsDurationsAndCommands(t *testing.T) {
 	t.Parallel()
 	span := func(d time.Duration) string { return fmt.Sprintln(phrase.LargestUnit(d)) }
 	for _, c := range [][2]string{
@@ -35,7 +35,7 @@ func TestPhrases(t *testing.T) {
 		{phrase.Escape(`"a\n" isn't b`), `"a\n" isn't b`},
 	} {
 		if c[0] != c[1] {
-			t.Errorf("got %q, want %q", c[0], c[1])
+			t.Errorf("formatted phrase = %q, want %q", c[0], c[1])
 		}
 	}
 }

@@ -14,7 +14,7 @@ func knownNames() *spelling.Known {
 	return known
 }
 
-func TestUnlikelyNames(t *testing.T) {
+func TestDoubtAndTypoFlagLikelyMisspellings(t *testing.T) {
 	t.Parallel()
 	known := knownNames()
 	for kind, cases := range map[spelling.Kind]map[string]string{
@@ -42,15 +42,16 @@ func TestUnlikelyNames(t *testing.T) {
 	} {
 		for text, want := range cases {
 			n := spelling.Name{Kind: kind, Text: text}
-			said := n.Doubt(known) + n.Typo(known)
-			if err := n.Check(); err != nil || !strings.Contains(said, want) || want == "" && said != "" {
-				t.Errorf("%s: %q, %v; want %q", n, said, err, want)
+			hint := n.Doubt(known) + n.Typo(known)
+			if err := n.Check(); err != nil || !strings.Contains(hint, want) || want == "" && hint != "" {
+				t.Errorf("hint for %s = %q (Check error: %v), want one containing %q (empty means none)", n, hint, err, want)
 			}
 		}
 	}
 }
 
-// A name that was copied with an invisible character in any place is never accepted.
+// Check must reject a name that contains an invisible character at any position, as may happen when it is
+// copied.
 func FuzzName(f *testing.F) {
 	for _, text := range []string{"okta/eng", "“okta/eng”", "Ana <ana@example.com>;", "*@example.com",
 		"'", "a/"} {
@@ -61,15 +62,16 @@ func FuzzName(f *testing.F) {
 		for _, kind := range []spelling.Kind{spelling.Group, spelling.User, spelling.Email, spelling.Domain,
 			spelling.EmailPattern, spelling.DomainPattern, spelling.Claim} {
 			n := spelling.Name{Kind: kind, Text: text}
-			if said := n.Doubt(known) + n.Typo(known); said != "" && known.Has(n) {
-				t.Errorf("a known name is doubted: %s", said)
+			if hint := n.Doubt(known) + n.Typo(known); hint != "" && known.Has(n) {
+				t.Errorf("a known name has the hint %s, want none", hint)
 			}
 			if err := n.Check(); err != nil && !fault.Is(err, fault.Invalid) {
-				t.Errorf("%s: %v is not Invalid", n, err)
+				t.Errorf("Check of %s: got error %v, want Invalid", n, err)
 			}
+
 			i := min(int(at), len(text))
 			if n.Text = text[:i] + "\u200b" + text[i:]; n.Check() == nil {
-				t.Errorf("%s is accepted", n)
+				t.Errorf("Check accepted %s with a zero-width space, want an error", n)
 			}
 		}
 	})
@@ -82,12 +84,13 @@ func FuzzInCedar(f *testing.F) {
 	f.Add(`permit (principal is User in Group::"a/b", action, resource) ` +
 		`when { ["a"].contains(principal.email) };`)
 	f.Fuzz(func(t *testing.T, text string) {
-		if len(text) > 4<<10 { // the compiler of policies limits their size and depth
+		if len(text) > 4<<10 { // the policy compiler limits size and depth
 			return
 		}
 		alone := spelling.InCedar(text)
 		if both := spelling.InCedar(first + text); len(alone) > 0 && len(both) != len(alone)+1 {
-			t.Errorf("alone, it names %v; after another policy, %v", alone, both)
+			t.Errorf("InCedar finds %v in the policy alone, and %v after another policy; want exactly one more name",
+				alone, both)
 		}
 	})
 }

@@ -36,16 +36,18 @@ func decode(text string, into *config) error {
 	return docs[0].Decode(into)
 }
 
-func TestDecodeKeepsWhatIsLeftOut(t *testing.T) {
+func TestDecodeKeepsDefaultsOfOmittedFields(t *testing.T) {
 	t.Parallel()
 	got := config{Name: "default", Size: 7}
 	got.Listen.Ops = "127.0.0.1:1"
+
 	const text = "on: false\ntags: {version: 1.10, since: 2026-01-01}\n" +
 		"listen:\n  # ops: none\nparts:\n- {roles: proxy}\nsets: {a: 1, b: [x, y]}\n"
 	err := decode(text, &got)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	off := false
 	want := config{
 		Name: "default", Size: 7, On: &off, Tags: map[string]string{"version": "1.10", "since": "2026-01-01"},
@@ -53,15 +55,17 @@ func TestDecodeKeepsWhatIsLeftOut(t *testing.T) {
 		Sets:  map[string][]string{"a": {"1"}, "b": {"x", "y"}},
 	}
 	want.Listen.Ops = "127.0.0.1:1"
+
 	if d := cmp.Diff(want, got, cmp.AllowUnexported(config{})); d != "" {
-		t.Error(d)
+		t.Errorf("decoded config (-want +got):\n%s", d)
 	}
 }
 
-func TestDecodeNamesAllProblemsAtOnce(t *testing.T) {
+func TestDecodeReportsAllProblemsAtOnce(t *testing.T) {
 	t.Parallel()
 	const text = "nmae: x\nsize: big\non: 1\ntags: [a]\nlisten: {osp: x}\nparts: [{roles: []}, ]\ninner: x\nsets: {a: []}\n"
 	err := decode(text, &config{})
+
 	want := []string{
 		`f:1:1: unknown field "nmae": did you mean "name"?`,
 		`f:2:7: size: must be a whole number`,
@@ -72,11 +76,12 @@ func TestDecodeNamesAllProblemsAtOnce(t *testing.T) {
 		`f:7:1: unknown field "inner": expected one of listen, name, on, parts, sets, size, tags`,
 		`f:8:11: sets.a: must not be an empty list: specify at least one value`,
 	}
+
 	if !fault.Is(err, fault.Invalid) {
-		t.Fatalf("%v is not Invalid", err)
+		t.Fatalf("Decode: got error %v, want Invalid", err)
 	}
 	if d := cmp.Diff(want, strings.Split(err.Error(), "\n")); d != "" {
-		t.Error(d)
+		t.Errorf("reported problems (-want +got):\n%s", d)
 	}
 }
 
@@ -87,11 +92,12 @@ func TestLineOf(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for field, want := range map[string]int{
 		"name": 2, "parts": 3, "parts[1]": 5, "parts[1].line": 6, "parts[9].line": 3, "none": 0, "": 0,
 	} {
 		if got := docs[0].LineOf(field); got != want {
-			t.Errorf("%s: line %d, want %d", field, got, want)
+			t.Errorf("LineOf(%q) = %d, want %d", field, got, want)
 		}
 	}
 }
@@ -105,7 +111,7 @@ func FuzzDecode(f *testing.F) {
 	}
 	f.Fuzz(func(t *testing.T, text string) {
 		if err := decode(text, &config{}); err != nil && !fault.Is(err, fault.Invalid) {
-			t.Fatalf("%v is not Invalid", err)
+			t.Fatalf("Decode: got error %v, want nil or Invalid", err)
 		}
 	})
 }

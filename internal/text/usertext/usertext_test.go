@@ -19,10 +19,11 @@ func inUTF16(order binary.AppendByteOrder, text string) string {
 	return string(out)
 }
 
-func TestEveryWayToSaveReadsTheSame(t *testing.T) {
+func TestReadNormalizesEncodingsAndLineEndings(t *testing.T) {
 	t.Parallel()
 	const clean = "name: café 🔑\nkind: Zone\n"
 	windows := "\uFEFF" + strings.ReplaceAll(clean, "\n", "\r\n")
+
 	for name, saved := range map[string]string{
 		"BOM and CRLF":         windows,
 		"CR":                   strings.ReplaceAll(clean, "\n", "\r"),
@@ -33,15 +34,15 @@ func TestEveryWayToSaveReadsTheSame(t *testing.T) {
 		"UTF-16BE without BOM": inUTF16(binary.BigEndian, clean),
 	} {
 		if got, err := usertext.Read("f", strings.NewReader(saved), 100); err != nil || string(got) != clean {
-			t.Errorf("%s: %q, %v", name, got, err)
+			t.Errorf("%s: Read = %q, %v; want the normalized text", name, got, err)
 		}
 		if got, isText := usertext.Secret([]byte(saved)); !isText || string(got) != clean {
-			t.Errorf("%s, as a secret: %q", name, got)
+			t.Errorf("%s: Secret = %q, want the normalized text, recognized as text", name, got)
 		}
 	}
 }
 
-func TestRefusalsNameTheEncoding(t *testing.T) {
+func TestReadErrorsNameUnsupportedEncoding(t *testing.T) {
 	t.Parallel()
 	wide := inUTF16(binary.LittleEndian, "\uFEFF# a")
 	for saved, want := range map[string]string{
@@ -54,12 +55,12 @@ func TestRefusalsNameTheEncoding(t *testing.T) {
 	} {
 		_, err := usertext.Read("f", strings.NewReader(saved), 100)
 		if err == nil || !strings.Contains(err.Error(), want) {
-			t.Errorf("%q: %v, want %q", saved, err, want)
+			t.Errorf("Read(%q): got error %v, want one containing %q", saved, err, want)
 		}
 	}
 }
 
-func TestBinarySecretsStay(t *testing.T) {
+func TestSecretLeavesBinaryDataUnchanged(t *testing.T) {
 	t.Parallel()
 	random := rand.NewChaCha8([32]byte{})
 	for range 1000 {
@@ -68,7 +69,7 @@ func TestBinarySecretsStay(t *testing.T) {
 			_, _ = random.Read(secret)
 			copy(secret, begin)
 			if got, isText := usertext.Secret(bytes.Clone(secret)); isText || !bytes.Equal(got, secret) {
-				t.Fatalf("%x became %x", secret, got)
+				t.Fatalf("Secret(%x) = %x, want the bytes unchanged and not treated as text", secret, got)
 			}
 		}
 	}
@@ -81,7 +82,7 @@ func FuzzDecode(f *testing.F) {
 	f.Fuzz(func(t *testing.T, data []byte) {
 		text, err := usertext.Decode(data)
 		if err == nil && (bytes.ContainsRune(text, '\r') || bytes.HasPrefix(text, []byte("\uFEFF"))) {
-			t.Fatalf("%q became %q", data, text)
+			t.Fatalf("Decode(%q) = %q, want no carriage return and no byte order mark", data, text)
 		}
 	})
 }

@@ -17,27 +17,31 @@ import (
 	"github.com/iapmesh/iapmesh/internal/token/jwks"
 )
 
-// unusable are entries that cannot verify a token.
+// unusable lists JWKS entries that cannot verify a token.
 const unusable = `null, 7, {}, {"kty":"RSA","kid":"k","n":"!","e":"AQAB"}, {"kty":"oct","kid":"k","k":"AAAA"},
 {"kty":"EC","crv":"secp256k1","x":"AA","y":"AA"}, {"kty":"OKP","crv":"Ed448","x":"AA"}, {"kty":"AKP","pub":"AA"},
 {"kty":"RSA","kid":1}, {"use":"x509-svid","kty":"EC","x5c":["AA"]}, {"use":"jwt-svid","kty":"AKP"}`
 
-// newKey returns a key as an entry of a set, with more members, and a token that it has signed.
+// newKey returns a new public key as a JWKS entry with the extra JSON members in more, and a token that the
+// key has signed.
 func newKey(t *testing.T, keyID, tokenID, more string) (entry, token string) {
 	t.Helper()
 	public, private, err := ed25519.GenerateKey(rand.Reader)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	raw, err := jose.JSONWebKey{Key: public, KeyID: keyID}.MarshalJSON()
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	signer, err := jose.NewSigner(
 		jose.SigningKey{Algorithm: jose.EdDSA, Key: jose.JSONWebKey{Key: private, KeyID: tokenID}}, nil)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	signed, err := signer.Sign([]byte("payload"))
 	if err == nil {
 		token, err = signed.CompactSerialize()
@@ -48,7 +52,7 @@ func newKey(t *testing.T, keyID, tokenID, more string) (entry, token string) {
 	return "{" + more + string(raw[1:]), token
 }
 
-func TestUnusableEntriesAreLeftOut(t *testing.T) {
+func TestParseSkipsUnusableEntries(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		keyID, tokenID, more string
@@ -70,12 +74,13 @@ func TestUnusableEntriesAreLeftOut(t *testing.T) {
 			_, err = jwks.Fixed(keys).VerifySignature(t.Context(), token)
 		}
 		if (err == nil) != tc.ok {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: verifying the token: got error %v, want success = %v", name, err, tc.ok)
 		}
 	}
 }
 
-// issuer serves one key; without one, it is down.
+// issuer is a fake issuer with a cache in front of it. It serves a JWKS with one entry, or 502 if entry is
+// nil.
 type issuer struct {
 	*jwks.Cache
 	entry            atomic.Pointer[string]
@@ -98,11 +103,12 @@ func newIssuer(t *testing.T) *issuer {
 	return i
 }
 
-func TestRefetch(t *testing.T) {
+func TestCacheRefetchesKeysAccordingToPolicy(t *testing.T) {
 	t.Parallel()
 	i := newIssuer(t)
 	first, byFirst := newKey(t, "k", "k", "")
-	second, bySecond := newKey(t, "k", "k", "") // some issuers keep the id
+	second, bySecond := newKey(t, "k", "k", "") // some issuers reuse the key ID when they rotate
+
 	for _, step := range []struct {
 		name             string
 		entry            *string
@@ -124,20 +130,22 @@ func TestRefetch(t *testing.T) {
 		i.entry.Store(step.entry)
 		i.seconds.Add(step.seconds)
 		payload, err := i.VerifyCompact(t.Context(), step.token, step.refetch)
+
 		got := map[string]bool{"ok": string(payload) == "payload", "refused": errors.Is(err, jwks.ErrSignature),
 			"unavailable": fault.Is(err, fault.Unavailable)}
 		if !got[step.want] || i.fetches.Load() != step.fetches {
-			t.Errorf("%s: %v after %d fetches, want %s after %d", step.name, err, i.fetches.Load(), step.want,
-				step.fetches)
+			t.Errorf("%s: got error %v after %d fetches, want %s after %d",
+				step.name, err, i.fetches.Load(), step.want, step.fetches)
 		}
 	}
 }
 
-func TestConcurrentTokensShareAFetch(t *testing.T) {
+func TestConcurrentVerificationsShareOneFetch(t *testing.T) {
 	t.Parallel()
 	i := newIssuer(t)
 	entry, token := newKey(t, "k", "k", "")
 	i.entry.Store(&entry)
+
 	var calls sync.WaitGroup
 	for range 20 {
 		calls.Go(func() {
@@ -147,8 +155,9 @@ func TestConcurrentTokensShareAFetch(t *testing.T) {
 		})
 	}
 	calls.Wait()
+
 	if n := i.fetches.Load(); n != 1 {
-		t.Errorf("%d fetches", n)
+		t.Errorf("JWKS fetches = %d, want 1", n)
 	}
 }
 
@@ -161,7 +170,7 @@ func FuzzParse(f *testing.F) {
 		}
 		for _, key := range keys.Tokens {
 			if !key.IsPublic() {
-				t.Errorf("a key of type %T", key.Key)
+				t.Errorf("Parse returned a key of type %T, want only public keys", key.Key)
 			}
 		}
 	})

@@ -10,7 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/wire/cachecontrol"
 )
 
-// headers parses lines that are separated by "|". A line without a name belongs to Cache-Control.
+// headers parses header lines that are separated by "|". A line without a name is a Cache-Control value.
 func headers(text string) http.Header {
 	h := http.Header{}
 	for line := range strings.SplitSeq(text, "|") {
@@ -51,6 +51,7 @@ func TestMakePrivate(t *testing.T) {
 	} {
 		h := headers(tc.in)
 		cachecontrol.MakePrivate(h, tc.status, nil)
+
 		if diff := cmp.Diff(headers(tc.want), h); diff != "" {
 			t.Errorf("%s (-want +got):\n%s", name, diff)
 		}
@@ -64,13 +65,13 @@ func FuzzMakePrivate(f *testing.F) {
 		h := http.Header{"Cache-Control": {first, second}, "Surrogate-Control": {first, second}}
 		cachecontrol.MakePrivate(h, http.StatusOK, nil)
 		if got := h["Cache-Control"]; !strings.HasPrefix(got[0]+",", "private,") || cachecontrol.AllowsSharing(got) {
-			t.Errorf("not private: %q", got)
+			t.Errorf("Cache-Control = %q, want it to start with private and allow no sharing", got)
 		}
 
 		again := h.Clone()
 		cachecontrol.MakePrivate(again, http.StatusOK, nil)
 		if diff := cmp.Diff(h, again); diff != "" {
-			t.Errorf("a second proxy changes the headers:\n%s", diff)
+			t.Errorf("a second MakePrivate changed the headers (-first +second):\n%s", diff)
 		}
 	})
 }

@@ -7,7 +7,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/wire/mysqlwire"
 )
 
-// What is parsed must be read alike when it is passed on, or the server could see another account.
+// A parsed login must parse identically after it is re-encoded and forwarded. Otherwise the server could
+// see a different account.
 func FuzzLogin(f *testing.F) {
 	f.Add((&mysqlwire.Login{Capabilities: mysqlwire.Understood, User: "a", Proof: make([]byte, 300), Database: "b",
 		Method: "c", Attributes: []mysqlwire.Attribute{{Name: "d", Value: "e"}}}).Payload())
@@ -18,7 +19,7 @@ func FuzzLogin(f *testing.F) {
 			return
 		}
 		if again, err := mysqlwire.ParseLogin(first.Payload(), mysqlwire.Understood); !reflect.DeepEqual(first, again) {
-			t.Errorf("%+v becomes %+v: %v", first, again, err)
+			t.Errorf("login %+v became %+v after re-encoding (error: %v), want it unchanged", first, again, err)
 		}
 	})
 }
@@ -33,7 +34,7 @@ func FuzzGreeting(f *testing.F) {
 			return
 		}
 		if again, err := mysqlwire.ParseGreeting(first.Payload()); !reflect.DeepEqual(first, again) {
-			t.Errorf("%+v becomes %+v: %v", first, again, err)
+			t.Errorf("greeting %+v became %+v after re-encoding (error: %v), want it unchanged", first, again, err)
 		}
 	})
 }

@@ -6,7 +6,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/wire/scheme"
 )
 
-func TestLookups(t *testing.T) {
+func TestOfAndOfClientLookUpSchemes(t *testing.T) {
 	t.Parallel()
 	for url, want := range map[string]string{
 		"tcp://a:1": "tcp", "ssh://a:22": "ssh", "postgres://a:1": "postgres",
@@ -16,6 +16,7 @@ func TestLookups(t *testing.T) {
 			t.Errorf("Of(%q) = %+v, want %q", url, got, want)
 		}
 	}
+
 	for name, want := range map[string]string{"postgresql": "postgres", "ssh": "ssh", "https": "", "": ""} {
 		if got := scheme.OfClient(name); got.Name != want {
 			t.Errorf("OfClient(%q) = %+v, want %q", name, got, want)
@@ -32,7 +33,7 @@ func TestListed(t *testing.T) {
 		"http://, https:// or ssh://": scheme.Listed(ssh, "or", "http", "https"),
 	} {
 		if got != want {
-			t.Errorf("%q, want %q", got, want)
+			t.Errorf("Listed = %q, want %q", got, want)
 		}
 	}
 }

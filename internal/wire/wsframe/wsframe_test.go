@@ -6,7 +6,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/wire/wsframe"
 )
 
-// The first five are the examples of RFC 6455 §5.7.
+// headers maps encoded frame headers to their parsed form. The first five are the examples from RFC 6455
+// §5.7.
 var headers = map[string]wsframe.Header{
 	"\x81\x05": {Final: true, Op: wsframe.Text, Length: 5},
 	"\x81\x85\x37\xfa\x21\x3d": {Final: true, Op: wsframe.Text, Masked: true,
@@ -21,17 +22,17 @@ func TestParse(t *testing.T) {
 	t.Parallel()
 	for text, want := range headers {
 		if got, complete := wsframe.Parse([]byte(text)); got != want || !complete {
-			t.Errorf("%q: %+v, %t; want %+v", text, got, complete, want)
+			t.Errorf("Parse(%q) = %+v, %t; want %+v, true", text, got, complete, want)
 		}
 		for n := range len(text) {
 			if _, complete := wsframe.Parse([]byte(text[:n])); complete {
-				t.Errorf("%q is complete after %d bytes", text, n)
+				t.Errorf("Parse reports %q as complete after only %d bytes, want incomplete", text, n)
 			}
 		}
 	}
 }
 
-// What follows a header never changes it, and none is longer than 14 bytes.
+// The bytes after a header must never change how it is parsed, and no header is longer than 14 bytes.
 func FuzzParse(f *testing.F) {
 	for text := range headers {
 		f.Add([]byte(text + "payload"))
@@ -40,7 +41,8 @@ func FuzzParse(f *testing.F) {
 		whole, _ := wsframe.Parse(b)
 		for n := range min(len(b), 14) + 1 {
 			if h, complete := wsframe.Parse(b[:n]); complete && h != whole || !complete && n == 14 {
-				t.Fatalf("after %d bytes: %+v, %t; in the end: %+v", n, h, complete, whole)
+				t.Fatalf("Parse of the first %d bytes = %+v, %t; want %+v once complete, and complete within 14 bytes",
+					n, h, complete, whole)
 			}
 		}
 	})

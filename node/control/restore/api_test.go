@@ -13,13 +13,14 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// sent is a stream of what was sent, as far as it is a message.
-type sent struct {
+// fakeRestoreStream decodes each of its parts as a request, and returns an error for a part that is not a
+// valid message.
+type fakeRestoreStream struct {
 	grpc.ClientStreamingServer[iapmeshv1.RestoreRequest, iapmeshv1.RestoreResponse]
 	parts [][]byte
 }
 
-func (s *sent) Recv() (*iapmeshv1.RestoreRequest, error) {
+func (s *fakeRestoreStream) Recv() (*iapmeshv1.RestoreRequest, error) {
 	if len(s.parts) == 0 {
 		return nil, io.EOF
 	}
@@ -29,8 +30,9 @@ func (s *sent) Recv() (*iapmeshv1.RestoreRequest, error) {
 	return m, err
 }
 
-// The statement of such a request is signed as that of a real restore.
-func TestADryRunOfRelease01IsRefused(t *testing.T) {
+// A dry run of release 0.1 signs the same statement as a real restore, so ignoring its unknown dry_run
+// field would start a restore.
+func TestDryRunFromRelease01IsRejected(t *testing.T) {
 	t.Parallel()
 	begin := &iapmeshv1.RestoreBegin{Statement: &iapmeshv1.RestorationStatement{MeshId: "m-1"}}
 	begin.ProtoReflect().SetUnknown([]byte{5 << 3, 1}) // dry_run = 5, true
@@ -38,13 +40,15 @@ func TestADryRunOfRelease01IsRefused(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := receiveSnapshot(&sent{parts: [][]byte{part}}); err == nil ||
+
+	if _, err := receiveSnapshot(&fakeRestoreStream{parts: [][]byte{part}}); err == nil ||
 		!strings.Contains(err.Error(), "a field that this node does not recognize") {
-		t.Errorf("got %v", err)
+		t.Errorf("receiveSnapshot: got error %v, want one about an unrecognized field", err)
 	}
 }
 
-// What is taken is a snapshot in order, and whole.
+// FuzzReceiveSnapshot checks that an accepted snapshot has sorted, non-empty keys and respects the size
+// limits.
 func FuzzReceiveSnapshot(f *testing.F) {
 	entries := []store.Entry{{Key: "a", Value: []byte("1"), Revision: store.Revision{Epoch: 1, Index: 2}},
 		{Key: "b"}}
@@ -56,6 +60,7 @@ func FuzzReceiveSnapshot(f *testing.F) {
 			Revision: &iapmeshv1.Revision{Epoch: e.Revision.Epoch, Index: e.Revision.Index}})
 	}
 	digest := sum.Digest()
+
 	encode := func(r *iapmeshv1.RestoreRequest) []byte {
 		b, err := proto.Marshal(r)
 		if err != nil {
@@ -71,10 +76,12 @@ func FuzzReceiveSnapshot(f *testing.F) {
 	middle := encode(&iapmeshv1.RestoreRequest{Part: &iapmeshv1.RestoreRequest_Entries{Entries: list}})
 	end := encode(
 		&iapmeshv1.RestoreRequest{Part: &iapmeshv1.RestoreRequest_End{End: &iapmeshv1.RestoreEnd{Trailer: &iapmeshv1.SnapshotTrailer{Count: 2, Digest: digest[:]}}}})
-	if in, err := receiveSnapshot(&sent{parts: [][]byte{begin, middle, end}}); err != nil ||
+
+	if in, err := receiveSnapshot(&fakeRestoreStream{parts: [][]byte{begin, middle, end}}); err != nil ||
 		len(in.Entries) != 2 || in.Statement.Mesh != "m-1" || len(in.Reported) != 1 {
-		f.Fatalf("a good snapshot: %v, %v", in, err)
+		f.Fatalf("receiveSnapshot of a valid snapshot = %v, %v; want two entries and one denial for mesh m-1", in, err)
 	}
+
 	f.Add(begin, middle, end)
 	f.Add(begin, end, middle)
 	f.Add(middle, begin, end)
@@ -82,15 +89,16 @@ func FuzzReceiveSnapshot(f *testing.F) {
 	f.Add([]byte{}, []byte{0xff}, end)
 	f.Add(encode(&iapmeshv1.RestoreRequest{Part: &iapmeshv1.RestoreRequest_Begin{}}), middle,
 		encode(&iapmeshv1.RestoreRequest{Part: &iapmeshv1.RestoreRequest_End{}}))
+
 	f.Fuzz(func(t *testing.T, first, second, third []byte) {
-		in, err := receiveSnapshot(&sent{parts: [][]byte{first, second, third}})
+		in, err := receiveSnapshot(&fakeRestoreStream{parts: [][]byte{first, second, third}})
 		if err != nil {
 			return
 		}
 		for i, e := range in.Entries {
 			if e.Key == "" || i > 0 && e.Key <= in.Entries[i-1].Key || len(e.Key) > store.MaxKey ||
 				len(e.Value) > store.MaxBytes {
-				t.Fatalf("record %d, %q, was taken", i, e.Key)
+				t.Fatalf("accepted record %d (%q), which is empty, out of order or too large", i, e.Key)
 			}
 		}
 	})

@@ -14,8 +14,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// warningsOf takes proxies as "NAME REGION", followed by any of: down, nat, private, for=SELECTOR. The region
-// plant is private.
+// warningsOf returns the route warnings for the given proxies. Each proxy is "NAME REGION", followed by any
+// of: down, left, nat, private, for=SELECTOR. The region plant is private.
 func warningsOf(proxies []string, routes ...*resource.Route) (texts []string) {
 	c := keyring.Contents{Nodes: map[string]*keyring.Node{},
 		Keys: map[string]*keyring.Key{"k": {Private: true, Regions: []string{"plant"}}}}
@@ -40,6 +40,7 @@ func warningsOf(proxies []string, routes ...*resource.Route) (texts []string) {
 		}
 		c.Nodes[n.ID] = n
 	}
+
 	v := &state.View{Keyring: &keyring.Snapshot{Contents: c}, Config: &resource.Configuration{Routes: routes}}
 	v.Config.DelegatedZones = map[string]*resource.ZoneEditors{"shop": {}}
 	for _, w := range newTopology(v, troubles).warnings() {
@@ -56,7 +57,7 @@ func routeIn(name string, regions ...string) *resource.Route {
 	return r
 }
 
-func TestWhichRoutesCannotBeServed(t *testing.T) {
+func TestWarningsForRoutesThatCannotBeServed(t *testing.T) {
 	t.Parallel()
 	const (
 		noEntry = "no proxy is accepting user requests: "
@@ -83,7 +84,7 @@ func TestWhichRoutesCannotBeServed(t *testing.T) {
 		"a site has left":          {[]string{"a eu", "p plant nat left"}, []string{"plant"}, noPlant + "p has left"},
 		"a site has other routes":  {[]string{"a eu", "p plant nat for=shop"}, []string{"plant"}, noPlant + others},
 		"another upstream is near": {[]string{"a eu", "p plant nat down"}, []string{"plant", "eu"}, ""},
-		"a region without a proxy": {[]string{"a eu", "b us left"}, []string{"us"}, ""}, // it is connected directly
+		"a region without a proxy": {[]string{"a eu", "b us left"}, []string{"us"}, ""}, // other proxies connect to the upstream directly
 		"two regions are down": {[]string{"a eu", "b us down"}, []string{"us", "plant", "us"},
 			noPlant + "none has joined; no proxy can reach the upstreams in region us: b is down"},
 	} {
@@ -92,7 +93,7 @@ func TestWhichRoutesCannotBeServed(t *testing.T) {
 			want = []string{"route wiki cannot be served: " + tc.want}
 		}
 		if diff := cmp.Diff(want, warningsOf(tc.proxies, routeIn("wiki", tc.regions...))); diff != "" {
-			t.Errorf("%s: -want +got:\n%s", name, diff)
+			t.Errorf("%s: warnings (-want +got):\n%s", name, diff)
 		}
 	}
 }
@@ -104,7 +105,7 @@ func TestDelegatedRouteNeedsAProxyInItsRegion(t *testing.T) {
 
 	want := []string{"route shop.web cannot be served: no proxy can reach the upstreams in region us: none has joined"}
 	if diff := cmp.Diff(want, warningsOf([]string{"a eu"}, route)); diff != "" {
-		t.Errorf("-want +got:\n%s", diff)
+		t.Errorf("warnings (-want +got):\n%s", diff)
 	}
 }
 
@@ -118,10 +119,11 @@ func TestThousandsOfRoutesShareFewWarnings(t *testing.T) {
 	for i := range 5000 {
 		routes = append(routes, routeIn(fmt.Sprint("r", i), fmt.Sprint("site", i/100)))
 	}
+
 	got := warningsOf(proxies, routes...)
 	if len(got) != maxRouteWarnings+1 || !strings.HasPrefix(got[0], "routes r0, r1, r2 and 97 more cannot") ||
 		!strings.HasPrefix(got[maxRouteWarnings], "routes r2000, r2001, r2002 and 2997 more cannot") {
-		t.Errorf("%q", got)
+		t.Errorf("warnings = %q, want maxRouteWarnings merged warnings and one for all remaining routes", got)
 	}
 }
 
@@ -133,7 +135,7 @@ func TestFailingAccountAffectsNoRoute(t *testing.T) {
 	for code, want := range map[string][]string{"": {"wiki"}, diag.WarnAccountCheck: nil} {
 		w := &iapmeshv1.Warning{Kind: iapmeshv1.WarningKind_WARNING_KIND_IDENTITY_PROVIDER, Subject: "corp", Code: code}
 		if diff := cmp.Diff(want, im.of(w)); diff != "" {
-			t.Errorf("code %q (-want +got):\n%s", code, diff)
+			t.Errorf("routes affected by a warning with code %q (-want +got):\n%s", code, diff)
 		}
 	}
 }

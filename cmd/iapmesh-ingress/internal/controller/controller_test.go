@@ -13,7 +13,7 @@ import (
 
 const (
 	onlyLeads = "allow: [{groups: [okta/leads]}]"
-	// Only the whole configuration shows that this schedule is missing.
+	// Only validation of the whole configuration reveals that this schedule does not exist.
 	unknownSchedule = "allow: [{groups: [okta/shop], hours: [office]}]"
 )
 
@@ -26,17 +26,17 @@ func TestIdleTimeAndRestartsWriteNothing(t *testing.T) {
 		f.wantReport("orders", "Published", "in force on 3 nodes")
 		f.wantReport("broken", "Invalid", "has no routes")
 
-		f.pass(10 * time.Minute)
+		f.advance(10 * time.Minute)
 		f.stop()
 		f.start()
-		f.pass(10 * time.Minute)
+		f.advance(10 * time.Minute)
 		if got, want := f.writes(), "1 commits, 1 status writes, 2 Events"; got != want {
-			t.Errorf("after a restart: %s, want %s", got, want)
+			t.Errorf("writes after a restart = %s, want %s", got, want)
 		}
 
-		f.pass(30 * time.Minute)
+		f.advance(30 * time.Minute)
 		if got, want := f.writes(), "1 commits, 1 status writes, 3 Events"; got != want {
-			t.Errorf("the Warning must be repeated before it expires: %s, want %s", got, want)
+			t.Errorf("writes after 30 more minutes = %s, want %s: the Warning must be repeated before it expires", got, want)
 		}
 	})
 }
@@ -52,7 +52,7 @@ func TestInvalidEditFailsClosed(t *testing.T) {
 			f.wantRoute("orders", "closed")
 			f.wantReport("orders", "Invalid", "deny all requests")
 			if got := f.route("orders").Health; got != resource.HealthPassive {
-				t.Errorf("health of a closed route: %q", got)
+				t.Errorf("health check of a closed route = %q, want passive", got)
 			}
 
 			f.annotate("orders", onlyLeads)
@@ -63,17 +63,18 @@ func TestInvalidEditFailsClosed(t *testing.T) {
 	}
 }
 
-func TestRefusedIngressBlocksNoOther(t *testing.T) {
+func TestRefusedIngressDoesNotBlockOthers(t *testing.T) {
 	simulate(t, func(t *testing.T, f *fixture) {
 		for i := range 16 {
 			f.create(fmt.Sprint("app", i), fmt.Sprint("app", i))
 		}
 		f.annotate("app5", unknownSchedule)
-		f.pass(4 * time.Minute)
+		f.advance(4 * time.Minute)
 
 		f.wantReport("app5", "Invalid", "office")
 		if len(f.config.Routes) != 15 || f.refusals != 5 {
-			t.Errorf("%d routes after %d refusals, want 15 after one bisection of 5", len(f.config.Routes), f.refusals)
+			t.Errorf("got %d routes after %d refusals, want 15 routes after one bisection with 5 refusals",
+				len(f.config.Routes), f.refusals)
 		}
 	})
 }
@@ -94,7 +95,7 @@ func TestFullZoneAdmitsOldestIngresses(t *testing.T) {
 		f.wantReport("a", "Invalid", "max_routes")
 
 		f.store(shopZone)
-		f.pass(31 * time.Second)
+		f.advance(31 * time.Second)
 		f.wantReport("a", "Published", "")
 	})
 }
@@ -135,7 +136,7 @@ func TestIngressesCanSwapHosts(t *testing.T) {
 	})
 }
 
-func TestHandoverDoesNotCloseTheReceiver(t *testing.T) {
+func TestHostHandoverDoesNotCloseReceivingIngress(t *testing.T) {
 	simulate(t, func(_ *testing.T, f *fixture) {
 		f.create("new", "preview")
 		f.create("old", "live")
@@ -170,14 +171,14 @@ func TestUndeletableRouteIsClosed(t *testing.T) {
 				f.store(policyAbout(f.route("orders")))
 
 				cause(f)
-				f.pass(time.Hour)
+				f.advance(time.Hour)
 				f.wantRoute("orders", "closed")
 				if f.commits != 2 {
-					t.Errorf("%d commits, want 2", f.commits)
+					t.Errorf("commits = %d, want 2", f.commits)
 				}
 
 				f.store(provider, "Policy/open")
-				f.pass(31 * time.Second)
+				f.advance(31 * time.Second)
 				f.wantRoute("orders", "none")
 			})
 		})
@@ -189,7 +190,7 @@ func TestRouteThatCannotBeClosedIsReported(t *testing.T) {
 		f.create("orders", "orders")
 		f.settle()
 
-		f.nodeBehind = true // must not hide the problem
+		f.nodeBehind = true // a lagging node must not hide the problem
 		stored := string(f.config.Document(f.route("orders").Ref()).JSON)
 		f.store(strings.Replace(stored, "{", `{"sensitivity": 3,`, 1)) // only owners can set this field
 		f.annotate("orders", onlyLeads)
@@ -210,7 +211,7 @@ func TestConcurrentManualEditIsReverted(t *testing.T) {
 			return nil
 		}
 		f.annotate("orders", onlyLeads)
-		f.pass(1500 * time.Millisecond)
+		f.advance(1500 * time.Millisecond)
 		f.wantRoute("orders", "orders for okta/leads")
 	})
 }
@@ -221,10 +222,10 @@ func TestFailedListDeletesNothing(t *testing.T) {
 		f.settle()
 
 		f.clusterErr = errors.New("connection refused")
-		f.pass(time.Hour)
+		f.advance(time.Hour)
 		f.wantRoute("orders", "orders for okta/shop")
 		if err := f.controller.Ready(); !errors.Is(err, f.clusterErr) {
-			t.Errorf("Ready() = %v", err)
+			t.Errorf("Ready() = %v, want the error from listing the cluster", err)
 		}
 	})
 }
@@ -248,16 +249,16 @@ func TestOutageAffectsOnlyEditedIngresses(t *testing.T) {
 
 				outage(f, true)
 				f.annotate("orders", onlyLeads)
-				f.pass(10 * time.Minute)
+				f.advance(10 * time.Minute)
 				f.wantReport("orders", "NotSynced", text)
 				f.wantReport("cart", "Published", "")
 
 				outage(f, false)
-				f.pass(time.Minute)
+				f.advance(time.Minute)
 				f.wantRoute("orders", "orders for okta/leads")
 				f.wantReport("orders", "Published", "")
 				if len(f.events) != 4 || f.controller.Ready() != nil {
-					t.Errorf("%d Events, want 4; Ready() = %v", len(f.events), f.controller.Ready())
+					t.Errorf("got %d Events and Ready() = %v, want 4 and nil", len(f.events), f.controller.Ready())
 				}
 			})
 		})
@@ -273,9 +274,9 @@ func TestStartDuringOutageWarnsButKeepsAddresses(t *testing.T) {
 		f.annotate("orders", onlyLeads)
 		f.meshErr = errors.New("no leader")
 		f.start()
-		f.pass(10 * time.Minute)
+		f.advance(10 * time.Minute)
 		if len(f.events) != 2 || f.events[1].Reason != "NotSynced" || f.statusWrites != 1 {
-			t.Errorf("%s; want one NotSynced Event, and no further status write", f.writes())
+			t.Errorf("writes = %s, want one NotSynced Event and no further status write", f.writes())
 		}
 	})
 }
@@ -292,9 +293,9 @@ func TestStatusBacklogDoesNotDelayChanges(t *testing.T) {
 		f.settle()
 		f.wantRoute("app7", "app7 for okta/leads")
 
-		f.pass(time.Minute)
+		f.advance(time.Minute)
 		if f.statusWrites != 50 {
-			t.Errorf("%d status writes, want 50", f.statusWrites)
+			t.Errorf("status writes = %d, want 50", f.statusWrites)
 		}
 	})
 }
@@ -310,7 +311,7 @@ func TestFailedStatusUpdateFailsTheSync(t *testing.T) {
 		f.wantRoute("orders", "orders for okta/shop")
 		f.wantReport("cart", "Published", "")
 		if err := f.controller.Ready(); !errors.Is(err, forbidden) {
-			t.Errorf("Ready() = %v", err)
+			t.Errorf("Ready() = %v, want the error from the status update", err)
 		}
 	})
 }
@@ -321,12 +322,12 @@ func TestStatusBacklogIsWrittenInOrder(t *testing.T) {
 		for i := range 4 {
 			f.create(fmt.Sprint("early", i), fmt.Sprint("early", i))
 		}
-		f.pass(1500 * time.Millisecond)
+		f.advance(1500 * time.Millisecond)
 
 		for i := range 20 {
 			f.create(fmt.Sprint("late", i), fmt.Sprint("late", i))
 		}
-		f.pass(12 * time.Second)
+		f.advance(12 * time.Second)
 		for i := range 4 {
 			f.wantReport(fmt.Sprint("early", i), "Published", "")
 		}

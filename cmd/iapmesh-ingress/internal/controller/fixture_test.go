@@ -60,14 +60,14 @@ type fixture struct {
 	version    int
 	changed    chan struct{}
 	events     []*corev1.Event
-	noBackend  bool   // the Service web is missing
-	proxyIP    string // empty: the proxies' Service is missing
+	noBackend  bool   // if true, the Service web is missing
+	proxyIP    string // if empty, the proxies' Service is missing
 	clusterErr error
-	statusErr  map[string]error // by name
+	statusErr  map[string]error // by Ingress name
 	writeDelay time.Duration
 
 	config      *resource.Configuration
-	zones       []string          // that the controller can edit
+	zones       []string          // the zones that the controller can edit
 	others      map[string]string // see mesh.State.OtherWriters
 	meshErr     error
 	nodeBehind  bool
@@ -107,14 +107,14 @@ func (f *fixture) start() {
 	synctest.Wait()
 }
 
-// pass lets the controller run.
-func (f *fixture) pass(d time.Duration) {
+// advance advances the fake clock by d, and waits until the controller is idle.
+func (f *fixture) advance(d time.Duration) {
 	f.turn.Add(1)
 	time.Sleep(d)
 	synctest.Wait()
 }
 
-func (f *fixture) settle() { f.pass(4500 * time.Millisecond) }
+func (f *fixture) settle() { f.advance(4500 * time.Millisecond) }
 
 // create adds an Ingress for HOST.shop.example.com.
 func (f *fixture) create(name, host string) {
@@ -175,7 +175,7 @@ func (f *fixture) notify() {
 	}
 }
 
-// store changes the mesh as an owner.
+// store changes the mesh's configuration directly, as an owner would.
 func (f *fixture) store(yaml string, remove ...string) {
 	f.t.Helper()
 	if err := f.commit(must.Get(resource.Parse("mesh.yaml", []byte(yaml))), remove); err != nil {
@@ -213,7 +213,7 @@ func (f *fixture) wantRoute(host, want string) {
 	}
 
 	if got != want {
-		f.t.Errorf("route of %s: %s, want %s", host, got, want)
+		f.t.Errorf("route of %s = %s, want %s", host, got, want)
 	}
 }
 
@@ -228,13 +228,13 @@ func (f *fixture) wantReport(name, reason, text string) {
 	}
 
 	if last.Reason != reason || !strings.Contains(last.Message, text) {
-		f.t.Errorf("last Event of %s: %s %q, want %s with %q", name, last.Reason, last.Message, reason, text)
+		f.t.Errorf("last Event of %s = %s %q, want %s with %q", name, last.Reason, last.Message, reason, text)
 	}
 
 	hasRoutes := slices.ContainsFunc(f.config.Routes,
 		func(r *resource.Route) bool { return strings.HasPrefix(r.Name, "shop.k8s."+name+".") })
 	if got := f.ingresses[name].Status.LoadBalancer.Ingress; (len(got) > 0) != hasRoutes {
-		f.t.Errorf("status of %s after %s: %v", name, reason, got)
+		f.t.Errorf("addresses of %s after %s = %v, want an address if and only if it has routes", name, reason, got)
 	}
 }
 

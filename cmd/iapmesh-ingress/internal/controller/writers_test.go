@@ -16,7 +16,7 @@ func (f *fixture) appliedByOther() {
 	}
 }
 
-func TestAnotherEditorsRoutesAreSparedUntilHandover(t *testing.T) {
+func TestAnotherEditorsRoutesAreKeptUntilHandover(t *testing.T) {
 	tests := map[string]struct {
 		differ func(*fixture)
 		after  string
@@ -37,24 +37,24 @@ func TestAnotherEditorsRoutesAreSparedUntilHandover(t *testing.T) {
 
 				test.differ(f)
 				f.create("cart", "cart")
-				f.pass(10 * time.Minute)
+				f.advance(10 * time.Minute)
 				f.wantRoute("orders", "orders for okta/shop")
 				f.wantReport("cart", "Published", "")
 				if f.ingresses["orders"] != nil {
 					f.wantReport("orders", "ControllerConflict", "Service/old-cluster")
 				}
 				if err := f.controller.Ready(); err == nil || !strings.Contains(err.Error(), "Service/old-cluster") {
-					t.Errorf("Ready() = %v", err)
+					t.Errorf("Ready() = %v, want an error that names Service/old-cluster", err)
 				}
 				if len(f.config.Routes) != 2 {
-					t.Errorf("%d routes, want 2", len(f.config.Routes))
+					t.Errorf("routes = %d, want 2", len(f.config.Routes))
 				}
 
 				f.others = nil
-				f.pass(time.Minute)
+				f.advance(time.Minute)
 				f.wantRoute("orders", test.after)
 				if err := f.controller.Ready(); err != nil {
-					t.Errorf("after the handover, Ready() = %v", err)
+					t.Errorf("Ready() after the handover = %v, want nil", err)
 				}
 			})
 		})
@@ -74,12 +74,12 @@ func TestOwnRouteChangesBesideAnotherEditorsRoute(t *testing.T) {
 		f.wantRoute("orders", "orders for okta/leads")
 		f.wantReport("orders", "ControllerConflict", "")
 		if got := f.config.Match("orders.shop.example.com", "/api").Allow[0].Groups[0]; got != "okta/shop" {
-			t.Errorf("the other editor's route allows %s", got)
+			t.Errorf("the other editor's route allows %s, want it unchanged (okta/shop)", got)
 		}
 	})
 }
 
-func TestIngressDoesNotWaitForASparedHost(t *testing.T) {
+func TestHostOfAnotherEditorIsReportedAsConflict(t *testing.T) {
 	simulate(t, func(_ *testing.T, f *fixture) {
 		f.create("theirs", "taken")
 		f.settle()

@@ -13,7 +13,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// pagedHistory pages like the leader, but lists only one resource of each change.
+// pagedHistory is a fake change history. It pages like the leader, but lists only one resource of each
+// change.
 type pagedHistory struct {
 	changes []*iapmeshv1.ConfigChange // oldest first
 	pages   int
@@ -71,7 +72,7 @@ func stateWith(editors string) State {
 	return State{Config: must.Get(resource.Compile(docs, nil)), Zones: []string{"shop"}}
 }
 
-func TestOtherWriters(t *testing.T) {
+func TestOtherWritersAreFoundInChangeHistory(t *testing.T) {
 	t.Parallel()
 	var w writers
 	h := new(pagedHistory)
@@ -84,11 +85,11 @@ func TestOtherWriters(t *testing.T) {
 
 		h.pages = 0
 		if got := must.Get(w.others(t.Context(), h, state, "new")); !maps.Equal(got, want) || h.pages != pages {
-			t.Errorf("got %v from %d pages, want %v from %d", got, h.pages, want, pages)
+			t.Errorf("other writers = %v from %d pages, want %v from %d", got, h.pages, want, pages)
 		}
 	}
 
-	// The history does not reach back to e.
+	// The history does not reach back to the change that created e.
 	h.add("service/old", "a", "b", "c", "d")
 	h.add("service/retired", "d")
 	for range 300 {

@@ -8,7 +8,8 @@ import (
 	"github.com/iapmesh/iapmesh/cmd/iapmesh-ingress/internal/translate"
 )
 
-// planWith plans the Ingress with one more annotation, given as KEY=VALUE, if the cache would keep it.
+// planWith plans the Ingress with one more annotation, given as KEY=VALUE. Like the cache, it drops
+// annotations that the controller does not read.
 func planWith(t *testing.T, annotation string) (key string, _ translate.Result) {
 	t.Helper()
 	in := input(t)
@@ -34,12 +35,12 @@ func TestNginxAnnotationsFailClosed(t *testing.T) {
 	} {
 		_, got := planWith(t, "nginx.ingress.kubernetes.io/"+annotation)
 		if got.Change != nil || !strings.Contains(translate.Describe(got.Problem), want) {
-			t.Errorf("%s: problem %v, want %q", annotation, got.Problem, want)
+			t.Errorf("annotation %s: problem = %v, want no change and a problem with %q", annotation, got.Problem, want)
 		}
 	}
 }
 
-func TestForeignRestrictionsAreListed(t *testing.T) {
+func TestOtherControllersRestrictionsAreListedAsIgnored(t *testing.T) {
 	t.Parallel()
 	for _, annotation := range []string{
 		"ingress.kubernetes.io/whitelist-source-range=10.0.0.0/8",
@@ -77,12 +78,13 @@ func TestForeignRestrictionsAreListed(t *testing.T) {
 	} {
 		key, got := planWith(t, annotation)
 		if got.Problem != nil || got.Change == nil || !slices.Equal(got.Ignored, []string{key}) {
-			t.Errorf("%s: problem %v, ignored %q", annotation, got.Problem, got.Ignored)
+			t.Errorf("annotation %s: problem = %v, ignored = %q; want a route, with this annotation listed as ignored",
+				annotation, got.Problem, got.Ignored)
 		}
 	}
 }
 
-func TestHarmlessAnnotationsAreQuiet(t *testing.T) {
+func TestHarmlessAnnotationsAreNotReported(t *testing.T) {
 	t.Parallel()
 	for _, annotation := range []string{
 		// The defaults of Harbor's chart.
@@ -119,23 +121,24 @@ func TestHarmlessAnnotationsAreQuiet(t *testing.T) {
 		"example.com/author=shop",
 	} {
 		if _, got := planWith(t, annotation); got.Problem != nil || got.Change == nil || len(got.Ignored) > 0 {
-			t.Errorf("%s: problem %v, ignored %q", annotation, got.Problem, got.Ignored)
+			t.Errorf("annotation %s: problem = %v, ignored = %q; want a route and neither",
+				annotation, got.Problem, got.Ignored)
 		}
 	}
 }
 
-func TestRestrictionOnAServiceIsListed(t *testing.T) {
+func TestRestrictionOnServiceIsListedAsIgnored(t *testing.T) {
 	t.Parallel()
 	in := input(t, "paths:", "paths:\n      - {path: /api/, "+backend+"}")
 	in.Services["shop/web"].Annotations = map[string]string{
 		"cloud.google.com/backend-config": `{"default": "iap"}`,
 		"cloud.google.com/neg":            `{"ingress": true}`,
-		// This restricts the Service's own load balancer, and still does.
+		// This restricts the Service's own load balancer, and stays in effect, so it is not listed.
 		"service.beta.kubernetes.io/load-balancer-source-ranges": "10.0.0.0/8",
 	}
 
 	want := []string{"cloud.google.com/backend-config on the Service web"}
 	if got := translate.Plan(in)[0]; got.Problem != nil || !slices.Equal(got.Ignored, want) {
-		t.Errorf("problem %v, ignored %q", got.Problem, got.Ignored)
+		t.Errorf("problem = %v, ignored = %q; want no problem and %q", got.Problem, got.Ignored, want)
 	}
 }

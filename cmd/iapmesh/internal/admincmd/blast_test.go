@@ -12,7 +12,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestWhatARevocationEnds(t *testing.T) {
+func TestBlastTreeListsEffectsOfRevocation(t *testing.T) {
 	t.Parallel()
 	quarantined := &iapmeshv1.NodeChange{
 		Node: &iapmeshv1.Node{Id: "n-1", Name: "px-1", Region: "eu-west",
@@ -23,6 +23,7 @@ func TestWhatARevocationEnds(t *testing.T) {
 		return &iapmeshv1.SigningKey{Kid: kid, Node: node, Kind: iapmeshv1.SigningKeyKind_SIGNING_KEY_KIND_SESSION,
 			State: iapmeshv1.SigningKeyState_SIGNING_KEY_STATE_VERIFY_ONLY}
 	}
+
 	for name, tc := range map[string]struct {
 		blast *iapmeshv1.BlastRadius
 		want  string
@@ -50,17 +51,17 @@ func TestWhatARevocationEnds(t *testing.T) {
 	} {
 		got := clitest.Render(t, blastTree("revoked", tc.blast).draw)
 		if diff := cmp.Diff(tc.want, got); diff != "" {
-			t.Errorf("%s: %s", name, diff)
+			t.Errorf("%s: tree differs (-want +got):\n%s", name, diff)
 		}
 	}
 }
 
-func TestASignedRevocationOfANodeMentionsSSHServers(t *testing.T) {
+func TestNodeDenialOutputMentionsSSHServers(t *testing.T) {
 	t.Parallel()
 	for kind, want := range map[keyring.DenialKind]bool{keyring.DenyNode: true, keyring.DenySubject: false} {
 		got := clitest.Render(t, func(table *cli.Table) { deniedLines(table, &denialResult{Kind: kind}, nil) })
 		if strings.Contains(got, "ssh://") != want {
-			t.Errorf("%s: %s", kind, got)
+			t.Errorf("output for a denial of kind %s = %s, want ssh:// mentioned = %v", kind, got, want)
 		}
 	}
 }

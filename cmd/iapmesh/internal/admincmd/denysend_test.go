@@ -23,7 +23,7 @@ func TestDenialCoverageCombinesResponses(t *testing.T) {
 		nil, // a control node that is down
 		{Region: "eu", ReachedRegions: []string{"eu"}, Unreached: missed("us-1", "ap-1", "ap-2", "ap-3", "sa-1", "af-1")},
 		{Region: "us", ReachedRegions: []string{"us"}, Unreached: missed("eu-1", "ap-1", "ap-2", "ap-3", "af-1")},
-		{Region: "ap", NodeId: "ap-1", PassedOn: []string{"ap-2"}}, // release 0.5
+		{Region: "ap", NodeId: "ap-1", PassedOn: []string{"ap-2"}}, // a response in the format of release 0.5
 	})
 	c.add(&iapmeshv1.DenyResponse{Region: "af", ReachedRegions: []string{"af", "sa"}}, []string{"af"})
 
@@ -41,7 +41,8 @@ func TestDenialRemedyWithoutForwarding(t *testing.T) {
 	for kind, hasFlag := range map[keyring.DenialKind]bool{keyring.DenySubject: true, keyring.DenyKey: false} {
 		got := remedyFor(&denialResult{Kind: kind, denialReach: reach})
 		if !strings.Contains(got, "Other regions may not") || strings.Contains(got, "--address") != hasFlag {
-			t.Errorf("%s: %s", kind, got)
+			t.Errorf("remedy for kind %s = %s, want \"Other regions may not\", and --address mentioned = %v",
+				kind, got, hasFlag)
 		}
 	}
 }

@@ -47,16 +47,16 @@ func TestDoctorListsEachProblemOnce(t *testing.T) {
 		for _, c := range slices.Concat(withoutDiagnosed(derived, checks), withoutRepeats(checks, warnings)) {
 			got = append(got, c.Object)
 			if strings.Contains(c.Remedy, "(iapmesh doctor)") {
-				t.Errorf("%s: doctor recommends itself: %s", name, c.Remedy)
+				t.Errorf("%s: remedy = %s, want doctor not to recommend itself", name, c.Remedy)
 			}
 		}
 		if strings.Join(got, " ") != tc.want {
-			t.Errorf("%s: got %q, want %q", name, got, tc.want)
+			t.Errorf("%s: listed problems = %q, want %q", name, got, tc.want)
 		}
 	}
 }
 
-func TestTheGraceOfARotationDoesNotProlongAKey(t *testing.T) {
+func TestGracePeriodDoesNotExtendKeyLifetime(t *testing.T) {
 	t.Parallel()
 	now := time.Now()
 	for left, want := range map[time.Duration]string{
@@ -65,12 +65,13 @@ func TestTheGraceOfARotationDoesNotProlongAKey(t *testing.T) {
 		k := &iapmeshv1.ProvisioningKey{GraceUntil: timestamppb.New(now.Add(time.Hour)),
 			ExpiresAt: timestamppb.New(now.Add(left))}
 		if got := retiringUntil(k, now, func(at time.Time) string { return at.Sub(now).String() }); got != want {
-			t.Errorf("%q, want %q", got, want)
+			t.Errorf("retiringUntil = %q, want %q", got, want)
 		}
 	}
+
 	usedUp := &iapmeshv1.ProvisioningKey{GraceUntil: timestamppb.New(now.Add(time.Hour)), MaxUses: 1, Uses: 1}
 	if got := retiringUntil(usedUp, now, time.Time.String); got != "has no uses left" {
-		t.Errorf("a key that is used up %s", got)
+		t.Errorf("retiringUntil for a used-up key = %s, want \"has no uses left\"", got)
 	}
 }
 
@@ -82,6 +83,7 @@ func TestDoctorShowsEachFindingWithItsRemedy(t *testing.T) {
 		status.Nodes = append(status.Nodes, &iapmeshv1.NodeStatus{Live: true, Report: &iapmeshv1.NodeReport{Version: version},
 			Node: &iapmeshv1.Node{Name: "n" + version[3:4], State: iapmeshv1.NodeState_NODE_STATE_ACTIVE}})
 	}
+
 	checks := append(checkStatus(status), skippedChecks("it is old", "upgrade it")...)
 	out := clitest.Render(t, func(t *cli.Table) { drawChecks(t, checks) })
 	for _, want := range []string{
@@ -91,14 +93,15 @@ func TestDoctorShowsEachFindingWithItsRemedy(t *testing.T) {
 		"different versions: v0.2.0 on n2; v0.3.0 on n3\n", "\n2 findings, 9 not checked, 1 OK\n",
 	} {
 		if !strings.Contains(out, want) {
-			t.Errorf("want %q in\n%s", want, out)
+			t.Errorf("want %q in doctor's output:\n%s", want, out)
 		}
 	}
 }
 
 func TestDoctorFindsControlPlaneWithoutFailover(t *testing.T) {
 	t.Parallel()
-	// v: votes, f: follows without a vote, s: is silent and has no vote, d: was deleted.
+	// Each letter is a control node. v: voter, f: follower without a vote, s: silent and without a vote, d:
+	// deleted.
 	for _, tc := range []struct{ engine, nodes, remedy string }{
 		{"raft", "v", ""}, {"raft", "vd", ""}, {"raft", "vvv", ""}, {"raft", "vvvf", ""}, {"etcd", "ff", ""},
 		{"raft", "vff", ""}, // about to be promoted
@@ -116,7 +119,7 @@ func TestDoctorFindsControlPlaneWithoutFailover(t *testing.T) {
 
 		got := withResult(checkStatus(status), iapmeshv1.CheckResult_CHECK_RESULT_FINDING)
 		if (len(got) == 0) != (tc.remedy == "") || len(got) > 0 && !strings.HasPrefix(got[0].Remedy, tc.remedy) {
-			t.Errorf("%s, %s: findings %v, want remedy %q", tc.engine, tc.nodes, got, tc.remedy)
+			t.Errorf("engine %s, nodes %s: findings = %v, want the remedy %q", tc.engine, tc.nodes, got, tc.remedy)
 		}
 	}
 }

@@ -11,7 +11,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// keyLookup answers for the key with this ID, and knows no other key.
+// keyLookup is a fake key service that knows only the key with this ID.
 type keyLookup struct {
 	id  string
 	err error
@@ -43,10 +43,10 @@ func TestKeyFileIsKeptIfMeshMayHaveKey(t *testing.T) {
 		conflict := fault.New(fault.Conflict, "it has a successor")
 		err = keyRefused(t.Context(), keyLookup{secret.ID(), tc.lookupErr}, file, secret, conflict)
 		if !fault.Is(err, fault.Conflict) {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: got error %v, want Conflict", name, err)
 		}
 		if _, err := os.Stat(path); (err == nil) != tc.kept {
-			t.Errorf("%s: stat of the key file: %v", name, err)
+			t.Errorf("%s: stat of the key file returned %v, want file kept = %v", name, err, tc.kept)
 		}
 	}
 }

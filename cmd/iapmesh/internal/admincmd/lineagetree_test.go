@@ -22,7 +22,7 @@ var lineageNow = time.Date(2026, 11, 24, 12, 0, 0, 0, time.UTC)
 
 func ago(d time.Duration) *timestamppb.Timestamp { return timestamppb.New(lineageNow.Add(-d)) }
 
-func TestTheDrawingOfALineage(t *testing.T) {
+func TestLineageTableForNodeKey(t *testing.T) {
 	t.Parallel()
 	active := iapmeshv1.NodeState_NODE_STATE_ACTIVE
 	proxy := []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY}
@@ -31,6 +31,7 @@ func TestTheDrawingOfALineage(t *testing.T) {
 	edge := &iapmeshv1.Node{Id: "n-2", Name: "edge\x1b[2J", Region: "us-east", Roles: proxy,
 		State: iapmeshv1.NodeState_NODE_STATE_REVOKED, ProvisioningKey: "k0"}
 	sessions := &iapmeshv1.SessionCount{AtLeast: 7, AtMost: 8, Silent: 2}
+
 	u := &keyUse{
 		From: lineageNow.Add(-time.Hour), To: lineageNow,
 		Logs: logsVerified{Nodes: 3, Verified: 1, Until: lineageNow,
@@ -58,6 +59,7 @@ func TestTheDrawingOfALineage(t *testing.T) {
 			},
 		}},
 	}
+
 	want := `key fleet: 2 nodes, 7 to 8 live sessions, more than 2 users from 2026-11-24T11:00:00Z to 2026-11-24T12:00:00Z
 logs of 1 of 3 nodes verified until 2026-11-24T12:00:00Z
   missing: edge\u001b[2J: nothing after 2026-11-24T11:59:00Z
@@ -75,11 +77,11 @@ key k2 fleet: active, used 0/3
 not shown: 1 other key in this rotation chain with no nodes or decisions
 `
 	if diff := cmp.Diff(want, clitest.Render(t, u.table)); diff != "" {
-		t.Error(diff)
+		t.Errorf("lineage table differs (-want +got):\n%s", diff)
 	}
 }
 
-func TestALineageShowsASilentNodeAsSilent(t *testing.T) {
+func TestLineageTableShowsSilentNode(t *testing.T) {
 	t.Parallel()
 	web := &iapmeshv1.Node{Name: "web-1", Region: "eu-west", Roles: []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY},
 		State: iapmeshv1.NodeState_NODE_STATE_ACTIVE, ProvisioningKey: "k1"}
@@ -88,18 +90,20 @@ func TestALineageShowsASilentNodeAsSilent(t *testing.T) {
 		Keys: []*iapmeshv1.KeyLineage{{Key: &iapmeshv1.ProvisioningKey{Id: "k1", Name: "fleet"},
 			Nodes: []*iapmeshv1.NodeLineage{{Node: web, LastSeen: ago(2 * time.Hour)}}}},
 	}}
+
 	const want = "node web-1 (eu-west): proxy, silent, seen 2 h ago\n"
 	if got := clitest.Render(t, u.table); !strings.HasSuffix(got, want) {
-		t.Errorf("got:\n%swant at its end: %s", got, want)
+		t.Errorf("lineage table:\n%swant it to end with: %s", got, want)
 	}
 }
 
-func TestTheDrawingOfAServicesKey(t *testing.T) {
+func TestLineageTableForServiceKey(t *testing.T) {
 	t.Parallel()
 	calls := func(decision string, records uint64) *iapmeshv1.KeyActivity {
 		return &iapmeshv1.KeyActivity{Subjects: []string{"service/ci-shop"}, Decisions: []*iapmeshv1.DecisionCount{
 			{Route: "shop", Decision: decision, By: "minting", Records: records}}}
 	}
+
 	u := &keyUse{
 		From: lineageNow.Add(-time.Hour), To: lineageNow, Logs: logsVerified{Nodes: 1, Verified: 1, Until: lineageNow},
 		lineage: &iapmeshv1.Lineage{
@@ -112,6 +116,7 @@ func TestTheDrawingOfAServicesKey(t *testing.T) {
 		},
 		activity: map[string]*iapmeshv1.KeyActivity{"k1": calls(audit.Allow, 5), "k2": calls(audit.Deny, 1)},
 	}
+
 	want := `key ci: 6 calls by service ci-shop from 2026-11-24T11:00:00Z to 2026-11-24T12:00:00Z
 logs of 1 of 1 node verified until 2026-11-24T12:00:00Z
 key k1 ci: retiring, works until 2026-11-24T12:00:00Z
@@ -120,16 +125,16 @@ key k2 ci: active
 └─ route shop: 0 allowed, 1 denied
 `
 	if diff := cmp.Diff(want, clitest.Render(t, u.table)); diff != "" {
-		t.Error(diff)
+		t.Errorf("lineage table differs (-want +got):\n%s", diff)
 	}
 }
 
-func TestTheSpanOfALineage(t *testing.T) {
+func TestTimeSpanParsesSinceAndUntil(t *testing.T) {
 	t.Parallel()
 	at := func(d time.Duration) time.Time { return lineageNow.Add(-d) }
 	for name, tc := range map[string]struct {
 		since, until string
-		from, to     time.Time // zero: refused
+		from, to     time.Time // zero if the input must be rejected
 	}{
 		"a day":          {since: "24h", from: at(24 * time.Hour), to: lineageNow},
 		"both":           {"2026-11-24T09:00:00Z", "1h", at(3 * time.Hour), at(time.Hour)},
@@ -140,18 +145,19 @@ func TestTheSpanOfALineage(t *testing.T) {
 	} {
 		from, to, err := timeSpan(tc.since, tc.until, lineageNow)
 		if (err != nil) != tc.to.IsZero() || err == nil && (!from.Equal(tc.from) || !to.Equal(tc.to)) {
-			t.Errorf("%s: %v to %v, want %v to %v (%v)", name, from, to, tc.from, tc.to, err)
+			t.Errorf("%s: timeSpan = %v to %v, want %v to %v (error: %v)", name, from, to, tc.from, tc.to, err)
 		}
 	}
 }
 
-func TestWhoseLogsAreVerified(t *testing.T) {
+func TestVerifyLogsReportsWhichNodesAreBehind(t *testing.T) {
 	t.Parallel()
 	at := func(minutes int) time.Time { return lineageNow.Add(-time.Duration(minutes) * time.Minute) }
 	node := func(id string, state iapmeshv1.NodeState, since int) *iapmeshv1.Node {
 		return &iapmeshv1.Node{Id: id, Roles: []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY}, State: state,
 			StateSince: timestamppb.New(at(since)), EnrolledAt: timestamppb.New(at(600))}
 	}
+
 	active, revoked := iapmeshv1.NodeState_NODE_STATE_ACTIVE, iapmeshv1.NodeState_NODE_STATE_REVOKED
 	control := node("control", active, 600)
 	control.Roles = []iapmeshv1.Role{iapmeshv1.Role_ROLE_CONTROL}
@@ -162,6 +168,7 @@ func TestWhoseLogsAreVerified(t *testing.T) {
 		node("never heard", active, 600), node("revoked", revoked, 30), node("revoked while cut off", revoked, 30),
 		node("revoked long before", revoked, 300), control, young,
 	}
+
 	newest := map[string]time.Time{
 		"live": at(0), "a minute ago": at(1), "cut off": at(20), "revoked": at(31), "revoked while cut off": at(40),
 	}
@@ -172,15 +179,16 @@ func TestWhoseLogsAreVerified(t *testing.T) {
 		{"cut off", at(20)}, {Node: "never heard"}, {"revoked while cut off", at(40)},
 	}}
 	if diff := cmp.Diff(want, got); diff != "" {
-		t.Error(diff)
+		t.Errorf("verifyLogs differs (-want +got):\n%s", diff)
 	}
 }
 
-func TestWhatSeveralAggregatorsCountIsAdded(t *testing.T) {
+func TestTotalActivitySumsCountsOfAggregators(t *testing.T) {
 	t.Parallel()
 	billing := func(decision string, records uint64) *iapmeshv1.DecisionCount {
 		return &iapmeshv1.DecisionCount{Route: "billing", Decision: decision, By: "both", Records: records}
 	}
+
 	var answers []auditread.Summary
 	for _, k := range []*iapmeshv1.KeyActivity{
 		{ProvisioningKey: "k1", SignIns: 1, Subjects: []string{"a", "c"},
@@ -191,16 +199,17 @@ func TestWhatSeveralAggregatorsCountIsAdded(t *testing.T) {
 		counts := &iapmeshv1.SummarizeResponse{Keys: []*iapmeshv1.KeyActivity{k}}
 		answers = append(answers, auditread.Summary{FirstHand: counts, WithCopies: counts})
 	}
+
 	want := &iapmeshv1.KeyActivity{ProvisioningKey: "k1", SignIns: 3, SignInsRefused: 1,
 		Subjects: []string{"a", "b", "c"}, MoreSubjects: true,
 		Decisions: []*iapmeshv1.DecisionCount{billing("allow", 5), billing("deny", 1)}}
 	if diff := cmp.Diff(want, auditread.TotalActivity(answers)["k1"], protocmp.Transform()); diff != "" {
-		t.Error(diff)
+		t.Errorf("total activity differs (-want +got):\n%s", diff)
 	}
 }
 
-// An aggregator that invents a checkpoint is found out, and makes no log complete.
-func TestOnlySignedCheckpointsCount(t *testing.T) {
+// A checkpoint that an aggregator has forged must be detected, and must not make a log count as complete.
+func TestAddCheckpointsAcceptsOnlyProperlySignedOnes(t *testing.T) {
 	t.Parallel()
 	signer := func(seed byte) audit.Signer {
 		return audit.SignWith(ed25519.NewKeyFromSeed(bytes.Repeat([]byte{seed}, ed25519.SeedSize)))
@@ -215,10 +224,12 @@ func TestOnlySignedCheckpointsCount(t *testing.T) {
 		}
 		return note
 	}
+
 	aggregator := &iapmeshv1.Node{Id: "agg", PublicKey: signer(2).Public()}
 	lineage := &iapmeshv1.Lineage{MeshId: "m",
 		Nodes: []*iapmeshv1.Node{{Id: "n-1", PublicKey: signer(1).Public()}, aggregator,
 			{Id: "lost", PublicKey: signer(4).Public(), Roles: []iapmeshv1.Role{iapmeshv1.Role_ROLE_AGGREGATOR}}}}
+
 	for name, tc := range map[string]struct {
 		checkpoint []byte
 		counts     bool
@@ -234,16 +245,17 @@ func TestOnlySignedCheckpointsCount(t *testing.T) {
 		err := u.addCheckpoints(aggregator,
 			&iapmeshv1.SummarizeResponse{Checkpoints: map[string][]byte{"n-1": tc.checkpoint}})
 		if (err == nil) != tc.counts || u.newest["n-1"].Equal(lineageNow) != tc.counts {
-			t.Errorf("%s: log until %v, %v", name, u.newest["n-1"], err)
+			t.Errorf("%s: log verified until %v, error %v; want checkpoint accepted = %v",
+				name, u.newest["n-1"], err, tc.counts)
 		}
 	}
 }
 
-func TestLineageNamesOnlySomeLogsThatAreBehind(t *testing.T) {
+func TestLineageTruncatesListOfMissingLogs(t *testing.T) {
 	t.Parallel()
 	u := &keyUse{lineage: &iapmeshv1.Lineage{}}
 	u.Logs.Behind = make([]logBehind, 62)
 	if got := clitest.Render(t, u.logs); strings.Count(got, "missing:") != cli.MaxListed || !strings.Contains(got, "and 52 more nodes") {
-		t.Error(got)
+		t.Errorf("output = %s, want cli.MaxListed missing logs and \"and 52 more nodes\"", got)
 	}
 }

@@ -16,36 +16,39 @@ func silentProxy(name string) *iapmeshv1.NodeStatus {
 		State: iapmeshv1.NodeState_NODE_STATE_ACTIVE, Roles: []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY}}}
 }
 
-func TestASilentNodeIsShownAsSilentAndSaysWhenItLeaves(t *testing.T) {
+func TestSilentNodeIsShownWithItsLeaveTime(t *testing.T) {
 	t.Parallel()
 	s, l := silentProxy("px"), &listing{}
 	nodesListing(l, &iapmeshv1.ListNodesResponse{Nodes: []*iapmeshv1.NodeStatus{s}})
+
 	for _, got := range []string{
 		clitest.Render(t, l.draw),
 		clitest.Render(t, func(t *cli.Table) { nodeTable(t, &iapmeshv1.GetNodeResponse{Node: s}) }),
 	} {
 		if !strings.Contains(got, "silent") || !strings.Contains(got, s.Leaving) {
-			t.Error(got)
+			t.Errorf("output = %s, want \"silent\" and when the node leaves", got)
 		}
 	}
+
 	if got := clitest.Render(t, func(t *cli.Table) { nodeRows(t, []*iapmeshv1.Node{s.Node}) }); !strings.Contains(got, "silent") {
-		t.Error(got)
+		t.Errorf("node rows = %s, want \"silent\"", got)
 	}
 }
 
-func TestDoctorHasOneLineForTheVersionsOfManySilentNodes(t *testing.T) {
+func TestDoctorSummarizesSilentNodesInOneCheck(t *testing.T) {
 	t.Parallel()
 	status := &iapmeshv1.Status{}
 	for i := range 30 {
 		status.Nodes = append(status.Nodes, silentProxy(fmt.Sprint("px-", i)))
 	}
+
 	got := withResult(checkStatus(status), iapmeshv1.CheckResult_CHECK_RESULT_NOT_CHECKED)
 	if len(got) != 1 || !strings.HasPrefix(got[0].Cause, "30 nodes are not reporting") {
-		t.Error(got)
+		t.Errorf("not-checked results = %v, want one that starts with \"30 nodes are not reporting\"", got)
 	}
 }
 
-func TestWhoseSignInsEndDependsOnTheNode(t *testing.T) {
+func TestSignInImpactTextDependsOnNodeType(t *testing.T) {
 	t.Parallel()
 	private := silentProxy("plant").Node
 	private.Private = true
@@ -55,17 +58,17 @@ func TestWhoseSignInsEndDependsOnTheNode(t *testing.T) {
 		{Roles: []iapmeshv1.Role{iapmeshv1.Role_ROLE_CONTROL}}: "",
 	} {
 		if got := clitest.Render(t, func(t *cli.Table) { signInLines(t, n) }); !strings.HasPrefix(got, want) || want == "" && got != "" {
-			t.Errorf("%q, want %q", got, want)
+			t.Errorf("signInLines = %q, want %q", got, want)
 		}
 	}
 }
 
-func TestDescribeNodeNamesTheEntrance(t *testing.T) {
+func TestDescribeNodeShowsTunnelEndpoint(t *testing.T) {
 	t.Parallel()
 	s := &iapmeshv1.NodeStatus{Node: &iapmeshv1.Node{Name: "plant-1"},
 		Report: &iapmeshv1.NodeReport{DialOut: &iapmeshv1.DialOutReport{Entrance: "sites.example.com:443"}}}
 	got := clitest.Render(t, func(t *cli.Table) { nodeTable(t, &iapmeshv1.GetNodeResponse{Node: s}) })
 	if !regexp.MustCompile(`(?i)entrance:? +sites.example.com:443`).MatchString(got) {
-		t.Error(got)
+		t.Errorf("output = %s, want the entrance sites.example.com:443", got)
 	}
 }

@@ -13,14 +13,15 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestStatusCountsLiveVotersAlone(t *testing.T) {
+func TestStatusCountsOnlyLiveVoters(t *testing.T) {
 	t.Parallel()
 	now := time.Date(2026, 11, 24, 12, 0, 0, 0, time.UTC)
 	for name, tc := range map[string]struct {
-		// L: leads, v: votes and is live, s: silent, n: not heard by this leader, l: expired, u: reports but is out
-		// of reach, f: follows, d: left, x: has just stopped cleanly.
-		nodes string
-		says  []string
+		// Each letter is a control node. L: leader, v: live voter, s: silent, n: has never reported to this
+		// leader, l: expired, u: reports but is unreachable, f: non-voting follower, d: left the mesh, x: has
+		// just stopped cleanly.
+		nodes     string
+		wantTexts []string
 	}{
 		"all three": {"Lvv", []string{"3 of 3 control nodes vote; the mesh can lose 1 more"}},
 		"one silent": {"Lvs",
@@ -61,14 +62,18 @@ func TestStatusCountsLiveVotersAlone(t *testing.T) {
 			}
 			status.Nodes = append(status.Nodes, n)
 		}
+
 		out := clitest.Render(t, listStatus(cli.New(nil, nil, nil), status).draw)
-		for _, says := range tc.says {
+
+		for _, says := range tc.wantTexts {
 			if !strings.Contains(out, says) {
-				t.Errorf("%s: want %q in\n%s", name, says, out)
+				t.Errorf("%s: status output does not contain %q:\n%s", name, says, out)
 			}
 		}
+
 		if strings.Contains(out, "silent") != strings.ContainsAny(tc.nodes, "snl") {
-			t.Errorf("%s: who is silent?\n%s", name, out)
+			t.Errorf("%s: want the word \"silent\" in the output if and only if a node is silent or expired, got:\n%s",
+				name, out)
 		}
 	}
 }
@@ -94,7 +99,7 @@ func TestRollbackNoteAppearsOnlyAroundUpgrades(t *testing.T) {
 
 		lines := listStatus(cli.New(nil, nil, nil), status).above
 		if got := slices.Contains(lines, cli.Cell{Text: "nodes can go back to 0.4"}); got != tc.want {
-			t.Errorf("%s: %v", name, lines)
+			t.Errorf("%s: header lines = %v, want rollback note shown = %v", name, lines, tc.want)
 		}
 	}
 }

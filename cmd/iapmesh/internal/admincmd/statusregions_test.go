@@ -11,7 +11,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// largeSummary is of a control node and 5,000 proxies in 200 regions. The 25 of r-150 are down, and one of r-120.
+// largeSummary returns the status of a mesh with one control node and 5,000 proxies in 200 regions. All 25
+// proxies in r-150 are down, and one in r-120.
 func largeSummary() *iapmeshv1.Status {
 	s := &iapmeshv1.Status{TrustDomain: "mesh.test", NodesGone: 36500}
 	add := func(name, region string, role iapmeshv1.Role) {
@@ -19,8 +20,10 @@ func largeSummary() *iapmeshv1.Status {
 			Node: &iapmeshv1.Node{Name: name, Region: region, Roles: []iapmeshv1.Role{role},
 				State: iapmeshv1.NodeState_NODE_STATE_ACTIVE}})
 	}
+
 	add("ctl-1", "home", iapmeshv1.Role_ROLE_CONTROL)
 	s.Regions = append(s.Regions, &iapmeshv1.RegionStatus{Name: "home", Nodes: 1, Active: 1, Up: 1})
+
 	for i := range 200 {
 		name, down := fmt.Sprintf("r-%03d", i), map[int]uint32{120: 1, 150: 25}[i]
 		s.Regions = append(s.Regions, &iapmeshv1.RegionStatus{Name: name, Nodes: 25, Active: 25, Up: 25 - down,
@@ -29,10 +32,11 @@ func largeSummary() *iapmeshv1.Status {
 			add(fmt.Sprintf("px-%d-%d", i, j), name, iapmeshv1.Role_ROLE_PROXY)
 		}
 	}
+
 	return s
 }
 
-func shownStatus(f statusFlags) (string, error) {
+func renderLargeStatus(f statusFlags) (string, error) {
 	var out strings.Builder
 	c := cli.New(nil, &out, nil)
 	c.Output = "table"
@@ -40,24 +44,25 @@ func shownStatus(f statusFlags) (string, error) {
 	return out.String(), err
 }
 
-func TestTheStatusOfALargeMeshBeginsWithWhatIsWrong(t *testing.T) {
+func TestLargeMeshStatusListsProblemsFirst(t *testing.T) {
 	t.Parallel()
-	out, err := shownStatus(statusFlags{})
+	out, err := renderLargeStatus(statusFlags{})
 	want := regexp.MustCompile(`(?s)^mesh.test: 4975 of 5001 nodes up.*\nNAME [^\n]*\npx-120-0 .*` +
 		`\nnot shown: 4981 other nodes .*\nREGION [^\n]*\nr-150 +down +0 of 25 [^\n]*\nr-120 +24 of 25 proxies serve ` +
 		`[^\n]*\nhome +no proxy .*\nr-199 +serves .*\nnot shown: 36500 nodes, gone`)
 	if lines := strings.Count(out, "\n"); err != nil || lines > 250 || !want.MatchString(out) {
-		t.Errorf("%d lines, error %v:\n%s", lines, err, out)
+		t.Errorf("status has %d lines, error %v; want at most 250 lines, with failed nodes and regions first:\n%s",
+			lines, err, out)
 	}
 }
 
-func TestTheStatusOfOneRegion(t *testing.T) {
+func TestStatusFiltersByRegion(t *testing.T) {
 	t.Parallel()
-	out, err := shownStatus(statusFlags{region: "r-150"})
+	out, err := renderLargeStatus(statusFlags{region: "r-150"})
 	if err != nil || strings.Count(out, "\npx-150-") != 25 || strings.Contains(out, "r-120") {
-		t.Errorf("error %v:\n%s", err, out)
+		t.Errorf("status of region r-150: error %v, want its 25 proxies and nothing about r-120:\n%s", err, out)
 	}
-	if _, err := shownStatus(statusFlags{region: "mars"}); !fault.Is(err, fault.NotFound) {
-		t.Errorf("a region without nodes: %v", err)
+	if _, err := renderLargeStatus(statusFlags{region: "mars"}); !fault.Is(err, fault.NotFound) {
+		t.Errorf("status of a region without nodes: got error %v, want NotFound", err)
 	}
 }

@@ -12,7 +12,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestTheRecordOfAShortRequestIsShownAsTwo(t *testing.T) {
+func TestCombinedRecordPrintsAsDecisionAndOutcome(t *testing.T) {
 	t.Parallel()
 	record := (&audit.Record{
 		Kind: audit.KindDecision, Time: time.Date(2026, 12, 1, 9, 0, 0, 0, time.UTC), RequestID: "4f1c", Method: "GET",
@@ -24,8 +24,9 @@ func TestTheRecordOfAShortRequestIsShownAsTwo(t *testing.T) {
 		result  = "200 in 3.2 ms, 64 bytes out  at n1 (eu-west)\n"
 		outcome = "2026-12-01T09:00:00.003Z  outcome     of request 4f1c  " + result
 	)
+
 	for name, tc := range map[string]struct {
-		asked *iapmeshv1.QueryRequest
+		query *iapmeshv1.QueryRequest
 		want  string
 	}{
 		"all":       {&iapmeshv1.QueryRequest{}, request + "at n1 (eu-west)\n" + outcome},
@@ -38,9 +39,10 @@ func TestTheRecordOfAShortRequestIsShownAsTwo(t *testing.T) {
 			var out bytes.Buffer
 			c := cli.New(nil, &out, nil)
 			c.Output = "table"
-			p := recordPrinter{c: c, asked: tc.asked, name: func(id string) string { return id }, paint: cli.Painter(false)}
+			p := recordPrinter{c: c, asked: tc.query, name: func(id string) string { return id }, paint: cli.Painter(false)}
+
 			if err := p.print(&iapmeshv1.QueryResponse{Record: record}); err != nil || out.String() != tc.want {
-				t.Errorf("%v\n%s", err, out.String())
+				t.Errorf("print: error %v, output:\n%s\nwant:\n%s", err, out.String(), tc.want)
 			}
 		})
 	}
@@ -65,19 +67,19 @@ func TestLineShowsCallerRouteSourceAndKeys(t *testing.T) {
 	} {
 		p := recordPrinter{name: func(id string) string { return id }, paint: cli.Painter(false)}
 		if got := p.line(&record); !strings.Contains(got, want) {
-			t.Errorf("got %q, want it to contain %q", got, want)
+			t.Errorf("printed line = %q, want it to contain %q", got, want)
 		}
 	}
 }
 
-func TestEachGapIsReportedOnceAndInCSV(t *testing.T) {
+func TestCoverageGapsAreReportedOnceOnStderrAndInCSV(t *testing.T) {
 	t.Parallel()
 	var out, errs bytes.Buffer
 	c := cli.New(nil, &out, &errs)
 	c.Output = "csv"
 	gaps := coverageGaps{c: c, plan: &auditread.Plan{Gaps: []string{"first"}}}
 
-	for range 2 { // two aggregators report the same gap
+	for range 2 { // Two aggregators report the same gap.
 		gaps.add(&iapmeshv1.SearchCoverage{Gaps: []*iapmeshv1.CoverageGap{{Message: "second"}}})
 		if err := gaps.report(); err != nil {
 			t.Fatal(err)
@@ -86,6 +88,6 @@ func TestEachGapIsReportedOnceAndInCSV(t *testing.T) {
 
 	if errs.String() != "warning: first\nwarning: second\n" || strings.Count(out.String(), "\n") != 2 ||
 		!strings.Contains(out.String(), ",INCOMPLETE,") {
-		t.Errorf("standard error is %q, and the file is %q", &errs, &out)
+		t.Errorf("stderr = %q, CSV = %q; want one warning per gap and two CSV lines, marked INCOMPLETE", &errs, &out)
 	}
 }

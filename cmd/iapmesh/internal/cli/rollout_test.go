@@ -9,7 +9,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestReceiptTextNamesTheNodesThatAreBehind(t *testing.T) {
+func TestRolloutTextNamesLaggingNodes(t *testing.T) {
 	t.Parallel()
 	heard := timestamppb.New(time.Date(2026, 3, 1, 12, 0, 0, 0, time.UTC))
 	behind := func(names ...string) (out []*iapmeshv1.NodeBehind) {
@@ -18,6 +18,7 @@ func TestReceiptTextNamesTheNodesThatAreBehind(t *testing.T) {
 		}
 		return out
 	}
+
 	for name, tc := range map[string]struct {
 		rollout *iapmeshv1.Rollout
 		want    string
@@ -57,7 +58,7 @@ func TestReceiptTextNamesTheNodesThatAreBehind(t *testing.T) {
 		},
 	} {
 		if got := RolloutText(tc.rollout); got != tc.want {
-			t.Errorf("%s: %q, want %q", name, got, tc.want)
+			t.Errorf("%s: RolloutText = %q, want %q", name, got, tc.want)
 		}
 	}
 }

@@ -16,10 +16,10 @@ import (
 
 // polledRotation is a rotation that a command follows with --wait, in virtual time.
 type polledRotation struct {
-	size     int           // of each response
-	latency  time.Duration // of each response
-	duration time.Duration // of the rotation
-	failures map[int]error // by the number of the poll, from 1
+	size     int           // size of each response
+	latency  time.Duration // latency of each response
+	duration time.Duration // time until the rotation finishes
+	failures map[int]error // errors to return, keyed by poll number starting at 1
 
 	polls, details int
 	waited         time.Duration
@@ -57,7 +57,7 @@ func TestRotationIsPolledLessOftenInLargeMeshes(t *testing.T) {
 	for name, tc := range map[string]struct {
 		polledRotation
 		maxPolls int
-		maxDelay time.Duration // between the end of the rotation and the end of the command
+		maxDelay time.Duration // allowed time between the end of the rotation and the end of the command
 	}{
 		"small":             {polledRotation{size: 5 << 10, latency: ms, duration: time.Minute}, 121, 500 * ms},
 		"small and distant": {polledRotation{size: 5 << 10, latency: 400 * ms, duration: time.Minute}, 121, 500 * ms},
@@ -70,16 +70,18 @@ func TestRotationIsPolledLessOftenInLargeMeshes(t *testing.T) {
 			t.Parallel()
 			tc.follow(t)
 			if tc.err != nil || tc.polls > tc.maxPolls || tc.waited > tc.duration+tc.maxDelay {
-				t.Errorf("%d polls in %v, error %v", tc.polls, tc.waited, tc.err)
+				t.Errorf("FollowRotation made %d polls in %v, error %v; want success in at most %v polls and within %v of the rotation's end",
+					tc.polls, tc.waited, tc.err, tc.maxPolls, tc.maxDelay)
 			}
 			if tc.details != 1 || tc.output != "details\nsummary\n" {
-				t.Errorf("fetched the details %d times, and printed %q", tc.details, tc.output)
+				t.Errorf("details were fetched %d times and the output is %q; want one fetch, and the details followed by the summary",
+					tc.details, tc.output)
 			}
 		})
 	}
 }
 
-func TestFailedPollsDoNotEndTheWait(t *testing.T) {
+func TestFollowRotationRetriesOnlyTransientPollErrors(t *testing.T) {
 	t.Parallel()
 	timeout, reset := fault.New(fault.Unavailable, "timeout"), fault.New(fault.Internal, "stream reset")
 	denied := fault.New(fault.Denied, "no role")
@@ -97,13 +99,14 @@ func TestFailedPollsDoNotEndTheWait(t *testing.T) {
 			r := polledRotation{duration: time.Minute, failures: tc.failures}
 			r.follow(t)
 			if !errors.Is(r.err, tc.want) || r.err == nil && r.waited < r.duration {
-				t.Errorf("returned %v after %v, want %v", r.err, r.waited, tc.want)
+				t.Errorf("FollowRotation returned %v after %v, want error %v (and no success before the rotation ends)",
+					r.err, r.waited, tc.want)
 			}
 		})
 	}
 }
 
-func TestUnfinishedRotationFails(t *testing.T) {
+func TestFollowRotationTimesOutWithLastProgress(t *testing.T) {
 	t.Parallel()
 	for want, r := range map[string]polledRotation{
 		"within 5m0s: details; summary":                         {duration: time.Hour},
@@ -112,7 +115,7 @@ func TestUnfinishedRotationFails(t *testing.T) {
 	} {
 		r.follow(t)
 		if r.err == nil || !strings.Contains(r.err.Error(), want) || r.waited != 5*time.Minute {
-			t.Errorf("returned %v after %v, want %q", r.err, r.waited, want)
+			t.Errorf("FollowRotation returned %v after %v, want an error containing %q after 5m", r.err, r.waited, want)
 		}
 	}
 }
@@ -129,7 +132,7 @@ func TestRotationWarnsInEveryOutputFormat(t *testing.T) {
 				return RotationProgress{Done: true, Warning: func() string { return "skipped px-1" }}, nil
 			})
 		if err != nil || !strings.Contains(errs.String(), "warning: skipped px-1") {
-			t.Errorf("-o %s: error %v, stderr %q", format, err, errs.String())
+			t.Errorf("-o %s: error %v, stderr %q; want success and the warning \"skipped px-1\"", format, err, errs.String())
 		}
 	}
 }

@@ -13,7 +13,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestPruneChangesNothingAfterANoOrAConcurrentEdit(t *testing.T) {
+func TestPruneChangesNothingAfterDeclineOrConcurrentEdit(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -40,6 +40,7 @@ func TestPruneChangesNothingAfterANoOrAConcurrentEdit(t *testing.T) {
 		}
 		return ""
 	}
+
 	prune := func(answer, meanwhile string) error {
 		c := clitest.NewContext(t, mesh.Profile(), mesh.Configuration()+"\n"+keptRoute+"title: New\n"+teamZone)
 		_, err := runApply(t.Context(), c, &applyRun{files: []string{"-"}, prune: true, req: &iapmeshv1.ApplyRequest{}},
@@ -50,10 +51,11 @@ func TestPruneChangesNothingAfterANoOrAConcurrentEdit(t *testing.T) {
 				return answer, nil
 			})
 		if err != nil && strings.Contains(c.Remedy(nil, err), "bug") {
-			t.Errorf("answer %q: %v is called a bug", answer, err)
+			t.Errorf("answer %q: the remedy for error %v calls it a bug, want an ordinary failure", answer, err)
 		}
 		return err
 	}
+
 	for _, c := range []struct{ answer, meanwhile, want string }{
 		{"", "", "nothing was changed"},
 		{"no", "", "nothing was changed"},
@@ -61,19 +63,21 @@ func TestPruneChangesNothingAfterANoOrAConcurrentEdit(t *testing.T) {
 		{"yes", keptRoute + "title: Theirs\n", "Route/kept: somebody changed it"},
 	} {
 		if err := prune(c.answer, c.meanwhile); err == nil || !strings.Contains(err.Error(), c.want) {
-			t.Errorf("%+v: %v", c, err)
+			t.Errorf("prune %+v: got error %v, want one containing %q", c, err, c.want)
 		}
 		if stored("Policy", "old-rule") == "" {
-			t.Errorf("%+v: the policy was pruned", c)
+			t.Errorf("prune %+v: Policy/old-rule was deleted, want it kept", c)
 		}
 	}
 
-	// The files delegate a zone, so its route is neither pruned nor pinned.
+	// The files delegate the zone to a team, so the team's route is not pruned, and a concurrent edit of that
+	// route is not a conflict.
 	if err := prune("yes", teamRoute+"title: Theirs\n"); err != nil || stored("Route", "shop.web") == "" {
-		t.Fatalf("got %v, want success, and the team's route to stay", err)
+		t.Fatalf("prune during an edit of the team's route: got error %v, want success and the route kept", err)
 	}
 	if policy, route := stored("Policy", "old-rule"), stored("Route", "kept"); policy != "" || !strings.Contains(route, `"New"`) {
-		t.Errorf("after a confirmed prune, the policy is %q and the route is %s", policy, route)
+		t.Errorf("after a confirmed prune: policy = %q, route = %s; want the policy deleted and the route titled New",
+			policy, route)
 	}
 
 	// The dry run's warning about the public route is printed between the check for reverts and the apply.

@@ -13,9 +13,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-const pruner = "admin/ana"
+const callerName = "admin/ana"
 
-// pruneFixture is a leader's answer to GetResources, and the files that pruner applies.
+// pruneFixture holds a leader's response to GetResources and the files that the caller applies.
 type pruneFixture struct {
 	t       *testing.T
 	inForce *iapmeshv1.GetResourcesResponse
@@ -48,14 +48,15 @@ func (f *pruneFixture) parse(yaml string) *iapmeshv1.Resource {
 	return &iapmeshv1.Resource{Kind: d.Ref().Kind, Name: d.Ref().Name, Spec: d.JSON, Source: d.Source}
 }
 
-// add stores a resource. Each trait is a fact about its history.
+// add stores a resource. Each trait describes its history or ownership, such as "applied" if the caller
+// applied it earlier.
 func (f *pruneFixture) add(yaml string, traits ...string) {
 	r, p, w := f.parse(yaml), &iapmeshv1.ResourceProvenance{Complete: true}, f.inForce.Writers
 	entry := &iapmeshv1.ManifestEntry{Kind: r.Kind, Name: r.Name}
 	for _, trait := range traits {
 		switch trait {
 		case "applied":
-			p.AppliedBy = append(p.AppliedBy, pruner)
+			p.AppliedBy = append(p.AppliedBy, callerName)
 		case "in-files":
 			f.files = append(f.files, r)
 		case "owner":
@@ -79,7 +80,7 @@ func (f *pruneFixture) add(yaml string, traits ...string) {
 		}
 	}
 
-	if slices.Contains(p.AppliedBy, pruner) && w.Services[refOf(r)] == "" {
+	if slices.Contains(p.AppliedBy, callerName) && w.Services[refOf(r)] == "" {
 		w.AppliedByCaller = slices.Sorted(slices.Values(append(w.AppliedByCaller, refOf(r))))
 	}
 	w.Provenance[refOf(r)] = p
@@ -87,10 +88,10 @@ func (f *pruneFixture) add(yaml string, traits ...string) {
 	f.inForce.Manifest.Entries = append(f.inForce.Manifest.Entries, entry)
 }
 
-// plan returns what a flag deletes, and what it prints on stderr.
+// plan returns the resources that the given prune flag deletes, and the notes that it prints on stderr.
 func (f *pruneFixture) plan(flag string) (deleted []string, notes string) {
 	var stderr strings.Builder
-	c := &cli.Context{Profile: &profile.Profile{Name: pruner}, Stderr: &stderr, Wide: f.wide}
+	c := &cli.Context{Profile: &profile.Profile{Name: callerName}, Stderr: &stderr, Wide: f.wide}
 	a := &applyRun{prune: flag == "--prune", pruneApplied: flag == "--prune-applied",
 		req: &iapmeshv1.ApplyRequest{Resources: f.files}}
 
@@ -99,7 +100,7 @@ func (f *pruneFixture) plan(flag string) (deleted []string, notes string) {
 	return slices.Sorted(slices.Values(a.req.Delete)), stderr.String()
 }
 
-func TestPruneKeepsForbidsOfKeptRoute(t *testing.T) {
+func TestPruneKeepsForbidPoliciesOfKeptRoute(t *testing.T) {
 	t.Parallel()
 	both, onlyApplied := []string{"--prune", "--prune-applied"}, []string{"--prune-applied"}
 	for reason, flags := range map[string][]string{
@@ -120,14 +121,15 @@ func TestPruneKeepsForbidsOfKeptRoute(t *testing.T) {
 				deleted, notes := f.plan(flag)
 				if !slices.Equal(deleted, []string{"Policy/other"}) ||
 					!strings.Contains(notes, "keeps Policy/guard because it has a forbid on Route/shop.hr") {
-					t.Errorf("%s, %s, %s: deletes %q:\n%s", flag, reason, scope, deleted, notes)
+					t.Errorf("%s, route traits %q, policy scope %s: deleted %q, want only Policy/other and a note that Policy/guard is kept:\n%s",
+						flag, reason, scope, deleted, notes)
 				}
 			}
 		}
 	}
 }
 
-func TestPruneDeletesForbidsThatNoKeptRouteNeeds(t *testing.T) {
+func TestPruneDeletesForbidPoliciesNoKeptRouteNeeds(t *testing.T) {
 	t.Parallel()
 	f := newPruneFixture(t)
 	f.add(routeIn("shop", "shop.web"), "pipeline")
@@ -152,13 +154,13 @@ func TestPruneDeletesForbidsThatNoKeptRouteNeeds(t *testing.T) {
 		}
 	}
 
-	f.inForce.Writers.Provenance = nil // as from a leader of 0.6
+	f.inForce.Writers.Provenance = nil // A leader that runs release 0.6 sends no provenance.
 	if deleted, _ := f.plan("--prune"); slices.Contains(deleted, "Policy/on-zone") {
-		t.Errorf("without a history, --prune deletes %q", deleted)
+		t.Errorf("without provenance, --prune deletes %q, want Policy/on-zone kept", deleted)
 	}
 }
 
-func TestPruneKeepsWhatKeptForbidRefersTo(t *testing.T) {
+func TestPruneKeepsResourcesReferencedByKeptForbidPolicy(t *testing.T) {
 	t.Parallel()
 	f := newPruneFixture(t)
 	f.add(routeIn("", "hr"), "applied", "owner")
@@ -175,12 +177,13 @@ func TestPruneKeepsWhatKeptForbidRefersTo(t *testing.T) {
 		deleted, notes := f.plan(flag)
 		if !slices.Equal(deleted, []string{"Route/gone", "Zone/hr"}) ||
 			!strings.Contains(notes, "warning: "+flag+" keeps Route/old because Policy/guard") {
-			t.Errorf("%s deletes %q:\n%s", flag, deleted, notes)
+			t.Errorf("%s deletes %q, want Route/gone and Zone/hr, with a warning that Route/old is kept:\n%s",
+				flag, deleted, notes)
 		}
 	}
 }
 
-func TestPruneNamesOwnersLeftoversInDelegatedZone(t *testing.T) {
+func TestPruneWarnsAboutOwnersLeftoverRoutesInDelegatedZone(t *testing.T) {
 	t.Parallel()
 	f := newPruneFixture(t)
 	ownersOnly := func(name string) string {
@@ -197,11 +200,11 @@ func TestPruneNamesOwnersLeftoversInDelegatedZone(t *testing.T) {
 	deleted, notes := f.plan("--prune")
 	for _, name := range []string{"shop.locked", "unprefixed", "shop.removed"} {
 		if !strings.Contains(notes, "warning: Route/"+name+" is not in the files") {
-			t.Errorf("Route/%s is not named", name)
+			t.Errorf("no warning says that Route/%s is not in the files, want one", name)
 		}
 	}
 	if len(deleted) > 0 || strings.Count(notes, "warning:") != 3 {
-		t.Errorf("--prune deletes %q:\n%s", deleted, notes)
+		t.Errorf("--prune deletes %q, want no deletions and 3 warnings:\n%s", deleted, notes)
 	}
 }
 
@@ -221,16 +224,17 @@ func TestPruneCountsOtherWritersResourcesAndNamesHandovers(t *testing.T) {
 --prune-applied keeps 5 resources because they are managed by service/other (use -o wide for names)
 `
 	if _, notes := f.plan("--prune-applied"); notes != want {
-		t.Errorf("got:\n%swant:\n%s", notes, want)
+		t.Errorf("--prune-applied notes:\n%swant:\n%s", notes, want)
 	}
 
 	f.wide = true
 	if _, notes := f.plan("--prune-applied"); !strings.Contains(notes, "Route/team3, Route/team4") {
-		t.Errorf("with -o wide:\n%s", notes)
+		t.Errorf("notes with -o wide do not name Route/team3 and Route/team4:\n%s", notes)
 	}
 }
 
-// keptByRelease06 is the rule by which release 0.6 keeps a resource that is no requirement from the console.
+// keptByRelease06 reports whether release 0.6 keeps a resource with these traits when pruning. It does not
+// cover requirements that were added in the console.
 func keptByRelease06(flag string, traits []string, inDelegatedZone bool) bool {
 	has := func(trait string) bool { return slices.Contains(traits, trait) }
 	switch {
@@ -267,14 +271,14 @@ func TestPruneDeletesNothingThatRelease06Keeps(t *testing.T) {
 	for _, flag := range []string{"--prune", "--prune-applied"} {
 		deleted, _ := f.plan(flag)
 		if len(deleted) == 0 {
-			t.Errorf("%s deletes nothing", flag)
+			t.Errorf("%s deletes nothing, want some deletions", flag)
 		}
 
 		for _, ref := range deleted {
 			_, name, _ := strings.Cut(ref, "/")
 			name, inDelegatedZone := strings.CutPrefix(name, "shop.")
 			if keptByRelease06(flag, traitsOf[name], inDelegatedZone) {
-				t.Errorf("%s deletes %s, which is %q", flag, ref, traitsOf[name])
+				t.Errorf("%s deletes %s (traits %q), but release 0.6 keeps it", flag, ref, traitsOf[name])
 			}
 		}
 	}

@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/diag/finding"
 )
 
-func TestRefuseRevertsSaysWhenItDoesNotRefuse(t *testing.T) {
+func TestRefuseRevertsNotesInheritedRevertUnlessAllowed(t *testing.T) {
 	t.Parallel()
 	findings := finding.List{{Code: diag.FindingInheritedRevert, Revision: "1.42"}}
 	for allowed, want := range map[string]bool{"1.7": true, "1.42": false} {
@@ -17,7 +17,7 @@ func TestRefuseRevertsSaysWhenItDoesNotRefuse(t *testing.T) {
 		check := revertCheck{refuse: true, allowed: []string{allowed}}
 		check.noteInherited(&cli.Context{Stderr: &stderr}, findings)
 		if strings.Contains(stderr.String(), "does not refuse") != want {
-			t.Errorf("--allow-revert %s: stderr is %q", allowed, stderr.String())
+			t.Errorf("--allow-revert %s: stderr = %q, want \"does not refuse\" note = %v", allowed, stderr.String(), want)
 		}
 	}
 }

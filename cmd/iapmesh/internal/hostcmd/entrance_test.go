@@ -12,24 +12,25 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-func TestLeaveTakesTheEntranceOnlyFromTheFileOfItsNode(t *testing.T) {
+func TestLeaveReadsEntranceOnlyFromMatchingNodeConfig(t *testing.T) {
 	t.Parallel()
 	file := filepath.Join(t.TempDir(), "node.yaml")
 	yaml := "name: plant-1\nregion: plant\ndata_dir: /srv/plant\ndial_out: true\nentrance: sites.example.com\n"
 	if err := os.WriteFile(file, []byte(yaml), 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	c := cli.New(nil, nil, io.Discard)
 	for _, row := range []struct{ dataDir, file, want string }{
 		{"/srv/plant/", file, "sites.example.com"}, {"/srv/other", file, ""}, {"/srv/plant", file + ".none", ""},
 	} {
 		if got := entranceOf(c, row.dataDir, row.file); got != row.want {
-			t.Errorf("%+v: %q", row, got)
+			t.Errorf("entranceOf(%+v) = %q, want %q", row, got, row.want)
 		}
 	}
 }
 
-func TestTheHintAfterAFailedDryRunFitsTheWayIn(t *testing.T) {
+func TestFailedDryRunHintDependsOnEntranceAndCause(t *testing.T) {
 	t.Parallel()
 	for _, c := range []struct{ entrance, cause, want string }{
 		{"", "connection refused", "setup --open HOST"},
@@ -38,7 +39,7 @@ func TestTheHintAfterAFailedDryRunFitsTheWayIn(t *testing.T) {
 	} {
 		err := explainDryRun(diag.InField("join", fault.New(fault.Unavailable, "%s", c.cause)), c.entrance)
 		if got := cli.HintOf(err); !strings.Contains(got, c.want) {
-			t.Errorf("%+v: %q", c, got)
+			t.Errorf("hint for %+v = %q, want it to contain %q", c, got, c.want)
 		}
 	}
 }

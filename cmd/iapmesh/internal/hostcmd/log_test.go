@@ -13,19 +13,21 @@ import (
 	"github.com/iapmesh/iapmesh/node"
 )
 
-// The log of a node goes where its errors go, in either format.
-func TestNoKeyStandsInTheLog(t *testing.T) {
+// A node logs through the CLI's stderr writer, which redacts provisioning keys in both log formats.
+func TestLogRedactsProvisioningKeys(t *testing.T) {
 	t.Parallel()
 	const id, body = "kzdvvj2umnduyauf",
 		"003xQ7xWKNOY14pFaYCAx5XGzSaWZKQFo2yih8X4q8FInNnxLvcjLd9aoDMYFEWx0IEKat8fRAFCZzg8bl7xNGu09n4HP7Vl"
+
 	for _, format := range []string{"text", "json"} {
 		var out bytes.Buffer
 		_, stderr := cli.SafeOutput(io.Discard, &out)
 		newLogger(stderr, node.Log{Format: format}).Warn("join put off", "error",
 			"open iapk_"+id+"_"+body+": no such file")
+
 		if got := out.String(); strings.Contains(got, body[:16]) ||
 			!strings.Contains(got, id+"_[redacted]: no such file") {
-			t.Errorf("%s: %s", format, got)
+			t.Errorf("%s log = %s, want the key's secret part redacted", format, got)
 		}
 	}
 }
@@ -37,7 +39,7 @@ func TestLogExplainsThatMeshFileMustBeApplied(t *testing.T) {
 
 	mentionMeshFile(logger, filepath.Join(dir, "node.yaml"))
 	if out.Len() > 0 {
-		t.Errorf("without mesh.yaml: %s", &out)
+		t.Errorf("log without mesh.yaml = %s, want no output", &out)
 	}
 
 	if err := os.WriteFile(filepath.Join(dir, "mesh.yaml"), nil, 0o600); err != nil {
@@ -45,6 +47,6 @@ func TestLogExplainsThatMeshFileMustBeApplied(t *testing.T) {
 	}
 	mentionMeshFile(logger, filepath.Join(dir, "node.yaml"))
 	if !strings.Contains(out.String(), "iapmesh apply -f ") {
-		t.Errorf("with mesh.yaml: %s", &out)
+		t.Errorf("log with mesh.yaml = %s, want a hint to run iapmesh apply -f", &out)
 	}
 }

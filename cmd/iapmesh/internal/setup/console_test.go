@@ -13,7 +13,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 )
 
-// consoleListen is a fixed port, so that the test provider can know the redirect URI. No test serves it.
+// consoleListen has a fixed port so that the test provider can know the redirect URI in advance. No test
+// listens on it.
 const consoleListen = "127.0.0.1:18443"
 
 func consolePlan(t *testing.T) setup.Plan {
@@ -30,7 +31,7 @@ func certificateFor(t *testing.T, host string) (cert, key string) {
 	return cert, key
 }
 
-func TestConsoleAnswersAreChecked(t *testing.T) {
+func TestInterviewValidatesConsoleAnswers(t *testing.T) {
 	t.Parallel()
 	good := consolePlan(t)
 	cert, key := certificateFor(t, "console.example.com")
@@ -66,10 +67,10 @@ func TestConsoleAnswersAreChecked(t *testing.T) {
 		p, said := good, &strings.Builder{}
 		change(&p)
 
-		in := interview(said)
+		in := newInterview(said)
 		_, err := in.Complete(t.Context(), &p)
 		if got := fmt.Sprint(said, err); !strings.Contains(got, want) {
-			t.Errorf("expected %q in:\n%s", want, got)
+			t.Errorf("interview output and error do not contain %q:\n%s", want, got)
 		}
 	}
 }
@@ -80,7 +81,7 @@ func TestConsoleHasOwnCertificateWithACME(t *testing.T) {
 	p.CertFile, p.ACMEDirectory = setup.ACME, "https://"+freeAddress(t)+"/directory"
 	p.Console.Admin = "ana@example.com, email:sso/bob@example.com, group:platform"
 
-	in := interview(&strings.Builder{})
+	in := newInterview(&strings.Builder{})
 	in.IgnoreChecks = true // the CA is down
 	must.Get(in.Complete(t.Context(), &p))
 	must.Do(t, create(t.Context(), &p))
@@ -88,24 +89,25 @@ func TestConsoleHasOwnCertificateWithACME(t *testing.T) {
 	leaf := must.Get(tls.LoadX509KeyPair(p.ConsoleCertificate())).Leaf
 	must.Do(t, leaf.VerifyHostname("console.example.com"))
 	if leaf.IsCA || p.Console.Fingerprint != fmt.Sprintf("%x", sha256.Sum256(leaf.Raw)) {
-		t.Errorf("CA: %t, fingerprint: %s", leaf.IsCA, p.Console.Fingerprint)
+		t.Errorf("console certificate: IsCA = %t, fingerprint = %s; want a non-CA certificate and its SHA-256 fingerprint",
+			leaf.IsCA, p.Console.Fingerprint)
 	}
 
 	c, _, err := p.Compile()
 	must.Do(t, err)
 	console, owners := c.Settings.Console, []string{"email:sso/ana@example.com", "email:sso/bob@example.com", "sso/platform"}
 	if !slices.Equal(console.Owners, owners) || console.CommandLine || console.Port != 18443 {
-		t.Errorf("console settings: %+v", console)
+		t.Errorf("console settings = %+v, want owners %v, CommandLine off and port 18443", console, owners)
 	}
 	if slices.Contains(c.ACMEHosts(true), p.Console.Host) {
-		t.Error("proxies would get a certificate for the console")
+		t.Error("ACME hosts include the console host, want proxies to get no certificate for the console")
 	}
 }
 
 func TestJoiningProxyCannotServeConsole(t *testing.T) {
 	t.Parallel()
-	s := newJoinScene(t)
-	s.obtainCertificates("")
+	s := newJoinFixture(t)
+	s.enableACME("")
 
 	j := s.joining(s.key("proxy"))
 	j.Console.Enabled = true
@@ -124,10 +126,10 @@ func TestConsoleAdminErrorsDoNotBlameTheRoute(t *testing.T) {
 		p := good
 		p.Console.Admin = admin
 
-		in := interview(&strings.Builder{})
+		in := newInterview(&strings.Builder{})
 		_, err := in.Complete(t.Context(), &p)
 		if got := fmt.Sprint(err); !strings.Contains(got, want) || strings.Contains(got, "allow[0]") {
-			t.Errorf("%s: %s", admin, got)
+			t.Errorf("--console-admin %s: error = %s, want it to contain %q and not allow[0]", admin, got, want)
 		}
 	}
 }

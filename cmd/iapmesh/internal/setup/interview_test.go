@@ -29,30 +29,34 @@ func freeAddress(t *testing.T) string {
 	return nodetest.Addresses(t)()
 }
 
-// goodPlan is complete, and its provider and application answer.
+// goodPlan returns a complete, valid plan whose identity provider and application are running.
 func goodPlan(t *testing.T) setup.Plan {
 	t.Helper()
 	return planWithProvider(t, false)
 }
 
-// planWithProvider has a provider that authenticates the client before it looks at a code, or a lax one.
+// planWithProvider returns a complete plan with a running identity provider. Unless lax is set, the
+// provider checks the client secret before it looks at the authorization code.
 func planWithProvider(t *testing.T, lax bool, rejectedScopes ...string) setup.Plan {
 	t.Helper()
 	authority, err := ca.Open(t.TempDir(), "example.com")
 	must.Do(t, err)
 	leaf, err := authority.Leaf("127.0.0.1")
 	must.Do(t, err)
+
 	sso := httptest.NewUnstartedServer(nil)
-	p := placed(t, setup.Plan{Provider: "oidc", Issuer: "https://" + sso.Listener.Addr().String(),
+	p := withTempDirs(t, setup.Plan{Provider: "oidc", Issuer: "https://" + sso.Listener.Addr().String(),
 		ProviderCA: string(authority.CertPEM()), Host: "app.example.com", SignInHost: "auth.example.com",
 		ClientID: "iapmesh", ClientSecret: "the-secret", Allow: "example.com", Name: "ctl-1", Region: "main",
 		ListenProxy: freeAddress(t), ListenMesh: freeAddress(t)})
+
 	_, port, _ := net.SplitHostPort(p.ListenProxy)
 	provider, err := idp.New(idp.Config{Issuer: p.Issuer, ClientID: p.ClientID, ClientSecret: p.ClientSecret,
 		Logger: slog.New(slog.DiscardHandler),
 		RedirectURIs: []string{"https://auth.example.com:" + port + "/.iapmesh/callback",
 			"https://console.example.com:18443/.iapmesh/callback"}})
 	must.Do(t, err)
+
 	sso.TLS = &tls.Config{Certificates: []tls.Certificate{leaf}}
 	sso.Config.Handler = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		for _, scope := range rejectedScopes {
@@ -73,6 +77,7 @@ func planWithProvider(t *testing.T, lax bool, rejectedScopes ...string) setup.Pl
 	})
 	sso.StartTLS()
 	t.Cleanup(sso.Close)
+
 	application := httptest.NewServer(http.NotFoundHandler())
 	t.Cleanup(application.Close)
 	p.Upstream = application.URL
@@ -81,8 +86,8 @@ func planWithProvider(t *testing.T, lax bool, rejectedScopes ...string) setup.Pl
 	return p
 }
 
-// placed gives a plan new directories, all in the parent of ConfigDir.
-func placed(t *testing.T, p setup.Plan) setup.Plan {
+// withTempDirs returns a copy of the plan with fresh directories, all under the parent of ConfigDir.
+func withTempDirs(t *testing.T, p setup.Plan) setup.Plan {
 	t.Helper()
 	dir := t.TempDir()
 	p.ConfigDir, p.DataDir = filepath.Join(dir, "etc"), filepath.Join(dir, "data")
@@ -90,7 +95,7 @@ func placed(t *testing.T, p setup.Plan) setup.Plan {
 	return p
 }
 
-func interview(said io.StringWriter) setup.Interview {
+func newInterview(said io.StringWriter) setup.Interview {
 	return setup.Interview{
 		Say: func(line string) { _, _ = said.WriteString(line + "\n") },
 		LookupHost: func(_ context.Context, host string) ([]string, error) {
@@ -102,12 +107,13 @@ func interview(said io.StringWriter) setup.Interview {
 	}
 }
 
-func TestEachAnswerIsChecked(t *testing.T) {
+func TestInterviewValidatesEachAnswer(t *testing.T) {
 	t.Parallel()
 	good, other := goodPlan(t), planWithProvider(t, true)
 	down := freeAddress(t)
 	reversed := filepath.Join(t.TempDir(), "reversed.pem") // the CA, then the server's certificate
 	must.Do(t, os.WriteFile(reversed, append([]byte(good.ProviderCA), must.Get(os.ReadFile(good.CertFile))...), 0o600))
+
 	for _, c := range []struct {
 		name                   string
 		change                 func(*setup.Plan)
@@ -165,31 +171,33 @@ func TestEachAnswerIsChecked(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			p, said := good, &strings.Builder{}
 			c.change(&p)
-			in := interview(said)
+			in := newInterview(said)
 			in.IgnoreChecks = c.ignore
+
 			warnings, err := in.Complete(t.Context(), &p)
 			if err != nil {
 				said.WriteString(err.Error())
 			}
+
 			if (err != nil) != (c.fails != "") || err != nil && !strings.Contains(err.Error(), c.fails) {
-				t.Errorf("error %v, want %q", err, c.fails)
+				t.Errorf("Complete error = %v, want one containing %q (empty means success)", err, c.fails)
 			}
 			if !strings.Contains(strings.Join(warnings, "\n"), c.warns) {
-				t.Errorf("warnings %q, want %q", warnings, c.warns)
+				t.Errorf("warnings = %q, want one containing %q", warnings, c.warns)
 			}
 			if !strings.Contains(said.String(), c.reports) {
-				t.Errorf("it does not say %q:\n%s", c.reports, said)
+				t.Errorf("interview output does not contain %q:\n%s", c.reports, said)
 			}
 			for _, text := range []string{"the-secret", c.doesNotReport} {
 				if text != "" && strings.Contains(said.String(), text) {
-					t.Errorf("it says %q:\n%s", text, said)
+					t.Errorf("interview output contains %q, want it absent:\n%s", text, said)
 				}
 			}
 		})
 	}
 }
 
-func TestAWrongAnswerIsAskedAgainAtOnce(t *testing.T) {
+func TestInterviewRepeatsPromptAfterInvalidAnswer(t *testing.T) {
 	t.Parallel()
 	p, down := goodPlan(t), freeAddress(t)
 	script := [][2]string{
@@ -203,45 +211,51 @@ func TestAWrongAnswerIsAskedAgainAtOnce(t *testing.T) {
 		{"Allowed users: ", ""},
 		{"Allowed users: ", `@example.com, bob@example.org, group:R&D: "x" #1`},
 	}
+
 	p.Host, p.SignInHost, p.Upstream, p.Allow = "", "", "", ""
-	in := interview(&strings.Builder{})
+	in := newInterview(&strings.Builder{})
 	in.Ask = func(prompt string, _ bool) (string, error) {
 		if len(script) == 0 || script[0][0] != prompt {
-			t.Fatalf("it asks %q, want %q", prompt, script)
+			t.Fatalf("prompt = %q, want the first of the remaining script %q", prompt, script)
 		}
 		answer := script[0][1]
 		script = script[1:]
 		return answer, nil
 	}
+
 	warnings, err := in.Complete(t.Context(), &p)
 	must.Do(t, err)
 	if len(script) > 0 || !strings.Contains(strings.Join(warnings, "\n"), "is not responding") {
-		t.Errorf("not asked: %q; warnings: %q", script, warnings)
+		t.Errorf("unused prompts = %q, warnings = %q; want all prompts used and an \"is not responding\" warning",
+			script, warnings)
 	}
+
 	c, _, err := p.Compile()
 	must.Do(t, err)
 	allow := c.Match("app.example.com", "/").Allow
 	got := [][]string{allow[0].Domains, allow[1].Emails, allow[2].Groups, c.Providers["sso"].OIDC.Scopes}
 	want := [][]string{{"example.com"}, {"bob@example.org"}, {`sso/R&D: "x" #1`}, {"openid", "email", "profile", "groups"}}
 	if diff := cmp.Diff(want, got); diff != "" {
-		t.Error(diff)
+		t.Errorf("allowed domains, emails, groups and OIDC scopes (-want +got):\n%s", diff)
 	}
 }
 
-func TestEveryoneIsRefusedWhereAnybodyGetsAnAccount(t *testing.T) {
+func TestAllowEveryoneIsRefusedForPublicProviders(t *testing.T) {
 	t.Parallel()
 	p := goodPlan(t)
 	p.Provider, p.Issuer, p.Allow = "github", "https://"+freeAddress(t), setup.Everyone
-	in := interview(&strings.Builder{})
+	in := newInterview(&strings.Builder{})
 	in.IgnoreChecks = true
 	if _, err := in.Complete(t.Context(), &p); err != nil {
-		t.Errorf("a company's own server: %v", err)
+		t.Errorf("--allow everyone with a self-hosted GitHub server: got error %v, want success", err)
 	}
+
 	for _, open := range []setup.Plan{{Provider: "github"}, {Provider: "google"}, {Provider: "oidc", Issuer: "https://gitlab.com"},
 		{Provider: "entra", Issuer: "https://login.microsoftonline.com/common/v2.0"}} {
 		open.Allow = setup.Everyone
 		if err := setup.CheckAllow(t.Context(), &open); err == nil || !strings.Contains(err.Error(), "anyone can create an account") {
-			t.Errorf("%s %s: %v", open.Provider, open.Issuer, err)
+			t.Errorf("--allow everyone with provider %s, issuer %q: got error %v, want \"anyone can create an account\"",
+				open.Provider, open.Issuer, err)
 		}
 	}
 }
@@ -250,7 +264,7 @@ func TestBareNameIsReportedAsAGroup(t *testing.T) {
 	t.Parallel()
 	found, err := setup.DescribeAllow(t.Context(), offlinePlan("ana"))
 	if err != nil || !strings.Contains(found, "the group okta/ana") {
-		t.Errorf("got %q, %v", found, err)
+		t.Errorf("DescribeAllow(ana) = %q, %v; want it to mention the group okta/ana", found, err)
 	}
 }
 
@@ -261,11 +275,12 @@ func TestGroupsScopeIsRequestedIfAccepted(t *testing.T) {
 	must.Do(t, setup.CheckAllow(t.Context(), &accepts))
 	must.Do(t, setup.CheckAllow(t.Context(), &rejects))
 	if !slices.Contains(accepts.Details.Scopes, "groups") || rejects.Details.Scopes != nil {
-		t.Errorf("scopes are %q if accepted, and %q if rejected", accepts.Details.Scopes, rejects.Details.Scopes)
+		t.Errorf("scopes = %q when the provider accepts groups and %q when it rejects it; want groups in the first and nil for the second",
+			accepts.Details.Scopes, rejects.Details.Scopes)
 	}
 
 	rejects.Allow = "group:staff"
 	if err := setup.CheckAllow(t.Context(), &rejects); err == nil {
-		t.Error("a group rule is accepted although the scope is rejected")
+		t.Error("CheckAllow accepted a group rule although the provider rejects the groups scope, want an error")
 	}
 }

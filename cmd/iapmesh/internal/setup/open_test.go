@@ -16,7 +16,7 @@ import (
 
 func open(t *testing.T, file, address string) (*setup.Opened, error) {
 	t.Helper()
-	in := interview(&strings.Builder{})
+	in := newInterview(&strings.Builder{})
 	return in.Open(t.Context(), setup.Opening{File: file, Address: address})
 }
 
@@ -52,7 +52,8 @@ func TestOpenChangesOnlyTheAddresses(t *testing.T) {
 				must.Do(t, err)
 				if diff := cmp.Diff(strings.ReplaceAll(head+c.after, "\n", newline), read(t, file)); diff != "" ||
 					len(opened.Changes) > 0 != changes {
-					t.Errorf("%s: %v: %s", name, opened.Changes, diff)
+					t.Errorf("%s: reported changes = %v, want some only on the first run; node.yaml (-want +got):\n%s",
+						name, opened.Changes, diff)
 				}
 			}
 		}
@@ -84,15 +85,15 @@ func TestOpenAdvertisesOwnHTTPSListener(t *testing.T) {
 			}
 
 			if got := read(t, file); !strings.Contains(got, `proxy: "`+c.after+`"`) {
-				t.Errorf("expected advertise.proxy %s:\n%s", c.after, got)
+				t.Errorf("node.yaml does not set advertise.proxy to %s:\n%s", c.after, got)
 			}
 		})
 	}
 }
 
-func TestOpenKeepsOwnerModeAndLink(t *testing.T) {
+func TestOpenPreservesGroupModeAndSymlink(t *testing.T) {
 	t.Parallel()
-	p := placed(t, setup.Plan{Name: "ctl-1", Region: "main", Host: "app.example.com", CertFile: setup.ACME,
+	p := withTempDirs(t, setup.Plan{Name: "ctl-1", Region: "main", Host: "app.example.com", CertFile: setup.ACME,
 		ListenProxy: setup.DefaultListenProxy, ListenMesh: "127.0.0.1:7443"})
 	link, group := filepath.Join(t.TempDir(), "node.yaml"), os.Getegid()
 	if os.Geteuid() == 0 {
@@ -100,17 +101,20 @@ func TestOpenKeepsOwnerModeAndLink(t *testing.T) {
 	}
 	write(t, p.NodeFile(), p.NodeYAML())
 	must.Do(t, os.Chmod(p.NodeFile(), 0o640), os.Chown(p.NodeFile(), -1, group), os.Symlink(p.NodeFile(), link))
+
 	_, err := open(t, link, "192.0.2.1")
 	must.Do(t, err)
+
 	info, err := os.Stat(p.NodeFile())
 	must.Do(t, err)
 	if info.Mode() != 0o640 || int(info.Sys().(*syscall.Stat_t).Gid) != group ||
 		!strings.Contains(read(t, p.NodeFile()), `mesh: "192.0.2.1:7443"`) {
-		t.Errorf("mode %v, %+v:\n%s", info.Mode(), info.Sys(), read(t, p.NodeFile()))
+		t.Errorf("node.yaml mode = %v, stat = %+v; want mode 0640, the same group, and the new mesh address:\n%s",
+			info.Mode(), info.Sys(), read(t, p.NodeFile()))
 	}
 }
 
-func TestOpenWarnsOfAnAddressOfAnotherMachine(t *testing.T) {
+func TestOpenWarnsAboutNonLocalAddress(t *testing.T) {
 	t.Parallel()
 	file := filepath.Join(t.TempDir(), "node.yaml")
 	write(t, file, "name: ctl-1\nregion: main\nroles: [control]\nlisten: {mesh: \"127.0.0.1:7443\"}\n")
@@ -119,36 +123,38 @@ func TestOpenWarnsOfAnAddressOfAnotherMachine(t *testing.T) {
 		must.Do(t, err)
 		return strings.Contains(strings.Join(opened.Warnings, "\n"), "not a local address")
 	}
+
 	if !warns("203.0.113.213") {
-		t.Error("no warning")
+		t.Error("no warning for 203.0.113.213, want \"not a local address\"")
 	}
+
 	own, err := net.InterfaceAddrs()
 	must.Do(t, err)
 	for _, address := range own {
 		if n, ok := address.(*net.IPNet); ok && n.IP.IsGlobalUnicast() && warns(n.IP.String()) {
-			t.Errorf("a warning for %s", n.IP)
+			t.Errorf("got a \"not a local address\" warning for the local address %s, want none", n.IP)
 		}
 	}
 }
 
-func TestOpenWarnsIfTheProfileLosesItsAddress(t *testing.T) {
+func TestOpenWarnsIfProfileAddressBecomesUnreachable(t *testing.T) {
 	t.Parallel()
 	file := filepath.Join(t.TempDir(), "node.yaml")
 	write(t, file, "name: ctl-1\nregion: main\nroles: [control]\nlisten: {mesh: '127.0.0.1:7443'}\n")
 
 	for listen, want := range map[string]bool{"": false, ":7443": false, ":7000": true, "192.0.2.1:7443": true} {
-		in := interview(&strings.Builder{})
+		in := newInterview(&strings.Builder{})
 		opened, err := in.Open(t.Context(),
 			setup.Opening{File: file, Address: "192.0.2.1", ListenMesh: listen, DryRun: true})
 		must.Do(t, err)
 
 		if strings.Contains(strings.Join(opened.Warnings, "\n"), "control_nodes") != want {
-			t.Errorf("--listen-mesh %q: warnings %q", listen, opened.Warnings)
+			t.Errorf("--listen-mesh %q: warnings = %q, want control_nodes warning = %v", listen, opened.Warnings, want)
 		}
 	}
 }
 
-func TestOpenRefusesAndChangesNothing(t *testing.T) {
+func TestOpenRejectsBadInputWithoutChangingFile(t *testing.T) {
 	t.Parallel()
 	const node = "name: ctl-1\nregion: main\n"
 	const good = node + "roles: [control]\nlisten: {mesh: \"127.0.0.1:7443\"}\n"
@@ -163,8 +169,10 @@ func TestOpenRefusesAndChangesNothing(t *testing.T) {
 	} {
 		file := filepath.Join(t.TempDir(), "node.yaml")
 		write(t, file, c.yaml)
+
 		if _, err := open(t, file, c.address); err == nil || !strings.Contains(err.Error(), c.says) || read(t, file) != c.yaml {
-			t.Errorf("want %q: %v\n%s", c.says, err, read(t, file))
+			t.Errorf("Open: want an error containing %q and an unchanged file, got error %v and file:\n%s",
+				c.says, err, read(t, file))
 		}
 	}
 }

@@ -35,12 +35,12 @@ func TestFirstCollectionRestoresDefault(t *testing.T) {
 	runtime.GC()
 	for deadline := time.Now().Add(time.Minute); currentGOGC() != 100; runtime.Gosched() {
 		if time.Now().After(deadline) {
-			t.Fatalf("GOGC is still %d after a collection", currentGOGC())
+			t.Fatalf("GOGC is still %d after a collection, want 100", currentGOGC())
 		}
 	}
 }
 
-func TestEnvironmentTakesPrecedence(t *testing.T) {
+func TestGOGCEnvironmentVariableTakesPrecedence(t *testing.T) {
 	start(t, "100")
 	if got := currentGOGC(); got != 100 {
 		t.Errorf("GOGC is %d, want 100", got)

@@ -11,7 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/console/internal/web/webtest"
 )
 
-func TestDaysBeginAndEndInTheirZone(t *testing.T) {
+func TestDateRangeUsesGivenTimeZone(t *testing.T) {
 	t.Parallel()
 	for in, want := range map[[3]string]string{
 		{"2026-12-01", "2026-12-02", ""}:                 "2026-12-01T00:00:00Z 2026-12-03T00:00:00Z",
@@ -30,12 +30,12 @@ func TestDaysBeginAndEndInTheirZone(t *testing.T) {
 			got = err.Error()
 		}
 		if !strings.Contains(got, want) {
-			t.Errorf("%q: got %s, want %s", in, got, want)
+			t.Errorf("daysOf(%q) = %s, want %s", in, got, want)
 		}
 	}
 }
 
-func TestAnExportThatLacksRecordsSaysSoInItsNameAndItsFirstRow(t *testing.T) {
+func TestIncompleteExportIsMarkedInFilenameAndFirstRow(t *testing.T) {
 	t.Parallel()
 	for want, c := range map[string]struct {
 		matches uint64
@@ -49,48 +49,52 @@ func TestAnExportThatLacksRecordsSaysSoInItsNameAndItsFirstRow(t *testing.T) {
 		r.Writer = w
 		writeExport(r, &access.Found{Records: []access.Record{{Record: audit.Record{Kind: audit.KindDecision}}},
 			Matches: c.matches}, c.lacks, "iapmesh")
+
 		first := strings.Split(w.Body.String(), "\n")[1]
 		named := strings.Contains(w.Header().Get("Content-Disposition"), "INCOMPLETE")
 		if named != (want != "") || strings.Contains(first, ",INCOMPLETE,") != named ||
 			!strings.Contains(first, want) {
-			t.Errorf("want %q: %v: %s", want, w.Header(), w.Body)
+			t.Errorf("want the first row to contain %q, and the INCOMPLETE mark only if records are missing; got headers %v and body %s",
+				want, w.Header(), w.Body)
 		}
 	}
 }
 
-func TestAnExportLeavesOutTheOutputOfTerminals(t *testing.T) {
+func TestExportOmitsTerminalOutput(t *testing.T) {
 	t.Parallel()
 	output := access.Record{Record: audit.Record{Kind: audit.KindOutcome}.With("event", "output")}
-	for matches, lines := range map[uint64]int{1: 1, 2: 2} { // the header, and the row that says what is cut
+	for matches, lines := range map[uint64]int{1: 1, 2: 2} { // the header, plus a row about omitted records if there are any
 		r, w := webtest.NewRequest("/", nil, nil), httptest.NewRecorder()
 		r.Writer = w
 		writeExport(r, &access.Found{Records: []access.Record{output}, Matches: matches}, nil, "iapmesh")
 		file := w.Body.String()
 		if strings.Count(file, "\n") != lines || strings.Contains(file, "INCOMPLETE") != (matches > 1) {
-			t.Errorf("of %d records: %s", matches, file)
+			t.Errorf("export with %d matches = %s, want %d lines, marked INCOMPLETE only if records are missing",
+				matches, file, lines)
 		}
 	}
 }
 
-func TestANodeMakesOneExportAtATime(t *testing.T) {
+func TestNodeRunsOneExportAtATime(t *testing.T) {
 	t.Parallel()
 	r, w := webtest.NewRequest("/", nil, nil), httptest.NewRecorder()
 	r.Writer = w
 	h := &handlers{exports: make(chan struct{}, 1)}
 	h.exports <- struct{}{}
+
 	h.exportAuditLog(r)
 	if !strings.Contains(w.Body.String(), "export is running") {
-		t.Errorf("%d: %s", w.Code, w.Body)
+		t.Errorf("second export: status %d, body %s; want \"export is running\"", w.Code, w.Body)
 	}
 }
 
-func TestHeadingCountsARelayedRequestOnce(t *testing.T) {
+func TestHeadingCountsRelayedRequestOnce(t *testing.T) {
 	t.Parallel()
 	decision := func(node string) access.Record {
 		return access.Record{Record: audit.Record{Kind: audit.KindDecision, Node: node, RequestID: "r", Decision: audit.Allow}}
 	}
 
 	if got := countOfEntries(&access.Found{Records: []access.Record{decision("a"), decision("b")}, Matches: 2}); got != "1 entry" {
-		t.Errorf("the heading is %q", got)
+		t.Errorf("countOfEntries = %q, want \"1 entry\"", got)
 	}
 }

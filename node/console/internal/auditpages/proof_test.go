@@ -19,13 +19,14 @@ func (l *countingLeader) CallConn(context.Context, rpc.Func) error {
 	return nil
 }
 
-func TestTheProofAsksTheLeaderRightAfterARestart(t *testing.T) {
+func TestProofQueriesLeaderRightAfterRestart(t *testing.T) {
 	t.Parallel()
 	r, l := webtest.NewRequest("/", nil, nil), new(countingLeader)
 	r.Request, r.Leader = httptest.NewRequest("POST", "/audit/proof", nil), l
 	r.ViewAge = func() (time.Duration, bool) { return 0, false }
+
 	_, err := acceptedLosses(r)
 	if err != nil || l.calls != 1 {
-		t.Errorf("%d calls: %v", l.calls, err)
+		t.Errorf("acceptedLosses made %d calls to the leader, error %v; want 1 call", l.calls, err)
 	}
 }

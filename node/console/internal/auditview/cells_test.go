@@ -17,7 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-func TestChangeRowIsASentenceWithALinkToItsFields(t *testing.T) {
+func TestChangeRowIsSentenceWithLinkToRecord(t *testing.T) {
 	t.Parallel()
 	record := &access.Record{ID: "n/1/2", Record: audit.Record{Kind: audit.KindRevocation, Time: time.Unix(0, 5),
 		Detail: map[string]string{"action": "revoke.user", "value": "sso/dave", "email": "dave@example.com",
@@ -28,14 +28,16 @@ func TestChangeRowIsASentenceWithALinkToItsFields(t *testing.T) {
 
 	activity, answer := rows.Rows[0].Cells[2], rows.Rows[0].Cells[3]
 	if activity.Text != "Blocked dave@example.com: left after 1h0m0s" || activity.Small != "Account sso/dave" {
-		t.Errorf("activity = %+v", activity)
+		t.Errorf("activity cell = %+v, want a sentence that dave@example.com was blocked, with the account sso/dave",
+			activity)
 	}
 	if want := "/audit/record?at=1970-01-01T00%3A00%3A00.000000005Z&id=n%2F1%2F2"; answer.SmallLink != want {
 		t.Errorf("answer = %+v, want a link to %s", answer, want)
 	}
 }
 
-// connection returns the records of one that the last of the nodes has made, as the gate writes them.
+// connection returns the audit records that the proxies write for one connection. The last of the nodes
+// connects to the upstream.
 func connection(schemeName, account, decision string, end audit.Record, nodes ...string) (all []access.Record) {
 	add := func(node string, r audit.Record) access.Record {
 		id := audit.ID{Node: node, Run: "0123456789abcdef", Seq: uint64(len(all))}
@@ -43,6 +45,7 @@ func connection(schemeName, account, decision string, end audit.Record, nodes ..
 		all = append(all, access.Record{ID: id.String(), Record: r})
 		return all[len(all)-1]
 	}
+
 	first := audit.Record{Kind: audit.KindDecision, Method: "CONNECT", Host: "build:22", Decision: audit.Allow}
 	for i, node := range nodes {
 		if i == len(nodes)-1 {
@@ -50,10 +53,12 @@ func connection(schemeName, account, decision string, end audit.Record, nodes ..
 		}
 		add(node, first)
 	}
+
 	first.Decision = decision
 	if account != "" {
 		add(nodes[len(nodes)-1], first.With("account", account))
 	}
+
 	for i := len(nodes) - 1; i >= 0 && end.Status != 0; i-- {
 		end.Kind = audit.KindOutcome
 		end.DecisionID = audit.ID{Node: nodes[i], Run: "0123456789abcdef", Seq: uint64(i)}
@@ -63,13 +68,14 @@ func connection(schemeName, account, decision string, end audit.Record, nodes ..
 	return all
 }
 
-func TestAConnectionIsOneRowInTheWordsOfItsProtocol(t *testing.T) {
+func TestConnectionIsOneRowWithProtocolTerms(t *testing.T) {
 	t.Parallel()
 	closed := audit.Record{Status: 101, DurationMS: 49_300}
 	commands, cut := closed.With("commands", "3"), closed
 	cut.Reason = "denied by policy"
 	idle := closed
 	idle.Reason = "ended by the idle timeout after 30 seconds of inactivity"
+
 	cases := map[string][]access.Record{
 		"SSH as coded, 49 s | Allowed, closed when idle": connection("ssh", "coded", audit.Allow,
 			cut.With(diag.DetailCause, diag.CauseIdleTimeout), "a"),
@@ -86,34 +92,38 @@ func TestAConnectionIsOneRowInTheWordsOfItsProtocol(t *testing.T) {
 		"MySQL as app, 49 s, 1 statement | Allowed": connection("mysql", "app", audit.Allow,
 			closed.With("statements", "1"), "a"),
 	}
+
 	for _, s := range scheme.All() {
 		if auditsummary.Protocol(s.Name) == "" {
 			t.Errorf("%s needs a case in auditsummary.Protocol", s.Name)
 		}
 		cases[auditsummary.Protocol(s.Name)+", 49 s | Allowed"] = connection(s.Name, "", "", closed, "a")
 	}
+
 	for want, records := range cases {
 		rows := Entries(records)
 		attachOutcomes(rows, records)
 		what := activityCell(webtest.NewRequest("/", nil, nil), rows[0])
 		if got := what.Text + " | " + answerCell(rows[0]).Text; len(rows) != 1 || got != want {
-			t.Errorf("%d rows, the first says %q, want %q", len(rows), got, want)
+			t.Errorf("got %d rows, the first reading %q; want one row reading %q", len(rows), got, want)
 		}
+
 		x := &access.Explanation{Record: records[0], Others: records[1:], Facts: []access.Fact{{Name: "Status"}}}
 		UseProtocolTerms(webtest.NewRequest("/", nil, nil), x)
 		if x.Request != what.Text+" (build, build:22)" || len(x.Facts) > 0 {
-			t.Errorf("the row says %q, and its page %q with %v", what.Text, x.Request, x.Facts)
+			t.Errorf("the row reads %q, but its detail page reads %q with facts %v; want the same wording and no HTTP facts",
+				what.Text, x.Request, x.Facts)
 		}
 
 	}
 }
 
-func TestARowDoesNotListARegionWithANode(t *testing.T) {
+func TestRelayedRowNamesNodeItWasForwardedTo(t *testing.T) {
 	t.Parallel()
 	r, rows := webtest.NewRequest("/", nil, nil), new(ui.Table)
 	AddRow(r, rows, Entries(connection("ssh", "far", audit.Allow, audit.Record{}, "a", "b"))[0])
 	if got := fmt.Sprint(rows.Rows); !strings.Contains(got, "forwarded to b") {
-		t.Error(got)
+		t.Errorf("rows = %s, want them to contain \"forwarded to b\"", got)
 	}
 }
 
@@ -142,12 +152,12 @@ func TestRowShowsCallerKeyAndResult(t *testing.T) {
 
 		cells := []string{who.Text, who.Small, activityCell(r, e).Text, answer.Text, answer.Small}
 		if got := strings.Join(cells, " | "); got != want {
-			t.Errorf("got %q, want %q", got, want)
+			t.Errorf("row = %q, want %q", got, want)
 		}
 	}
 }
 
-func TestRowShowsTheSizeOfALongRequest(t *testing.T) {
+func TestRowShowsResponseSizeOfLongRequest(t *testing.T) {
 	t.Parallel()
 	e := &Entry{
 		Record: &access.Record{Record: audit.Record{Kind: audit.KindDecision, Decision: audit.Allow,
@@ -156,16 +166,17 @@ func TestRowShowsTheSizeOfALongRequest(t *testing.T) {
 	}
 
 	if got := activityCell(webtest.NewRequest("/", nil, nil), e).Small; got != "files, 64 bytes out" {
-		t.Errorf("got %q", got)
+		t.Errorf("activity detail = %q, want \"files, 64 bytes out\"", got)
 	}
 }
 
-func TestARequestSpeaksOfItsProtocol(t *testing.T) {
+func TestRequestCellUsesProtocolTerms(t *testing.T) {
 	t.Parallel()
 	cluster := &resource.Route{Kubernetes: new(resource.Kubernetes)}
 	const exec = "/api/v1/namespaces/shop/pods/web-1/exec"
 	socket := audit.Record{Method: "GET", Host: "h", Path: exec, Status: 101, DurationMS: 180_000}
 	plain := audit.Record{Method: "GET", Host: "h", Path: "/api"}
+
 	for want, c := range map[string]struct {
 		record audit.Record
 		route  *resource.Route
@@ -181,7 +192,7 @@ func TestARequestSpeaksOfItsProtocol(t *testing.T) {
 	} {
 		c.record.Kind = audit.KindDecision
 		if got := requestCell(&Entry{Record: &access.Record{Record: c.record}}, c.route).Text; got != want {
-			t.Errorf("got %q, want %q", got, want)
+			t.Errorf("requestCell = %q, want %q", got, want)
 		}
 	}
 }

@@ -18,30 +18,35 @@ func decisionAt(second int, node, request, decision string) access.Record {
 	return r
 }
 
-func TestARefusalDoesNotHideThatAnotherNodeAllowed(t *testing.T) {
+func TestRefusalDoesNotHideAllowByAnotherNode(t *testing.T) {
 	t.Parallel()
 	allowed, refused := decisionAt(1, "a", "r", audit.Allow), decisionAt(1, "b", "r", audit.Deny)
 	if rows := Entries([]access.Record{refused, allowed}); len(rows) != 2 {
-		t.Errorf("a refused request is not passed on, but it has %d rows", len(rows))
+		t.Errorf("a refusal followed by another node's allow gives %d rows, want 2 because a refused request is never forwarded",
+			len(rows))
 	}
+
 	rows := Entries([]access.Record{allowed, refused})
 	if got := answerCell(rows[0]).Text; len(rows) != 1 || got != "Allowed, then refused" {
-		t.Errorf("%d rows, the first says %q", len(rows), got)
+		t.Errorf("an allow followed by a refusal gives %d rows, the first reading %q; want one row reading \"Allowed, then refused\"",
+			len(rows), got)
 	}
 }
 
-func TestPagesOfTheAuditLogSkipNoRecord(t *testing.T) {
+func TestAuditLogPagingSkipsNoRecord(t *testing.T) {
 	t.Parallel()
 	relayed := []access.Record{decisionAt(1, "a", "r", audit.Allow)}
 	for i := range web.PageSize {
 		relayed = append(relayed, decisionAt(2+i, "a", strconv.Itoa(i), audit.Allow))
 	}
 	relayed = append(relayed, decisionAt(100, "b", "r", audit.Deny))
+
 	cut := []access.Record{decisionAt(1, "a", "1", audit.Deny), decisionAt(1, "a", "2", audit.Deny)}
 	for i := range RecordsPerPage - 1 {
 		cut = append(cut, decisionAt(2+i, "a", "", ""))
 		cut[len(cut)-1].Kind = audit.KindOutcome
 	}
+
 	for name, log := range map[string][]access.Record{
 		"the second decision is newer than the end of the page": relayed,
 		"the search ends between two records of the same time":  cut,
@@ -59,34 +64,37 @@ func TestPagesOfTheAuditLogSkipNoRecord(t *testing.T) {
 				left = left[:len(left)-1]
 			}
 		}
+
 		for _, r := range log {
 			if r.Kind == audit.KindDecision && shown[r.ID] != 1 {
-				t.Errorf("%s: record %s is shown %d times", name, r.ID, shown[r.ID])
+				t.Errorf("%s: record %s is shown %d times, want once", name, r.ID, shown[r.ID])
 			}
 		}
 	}
 }
 
-func TestACallShowsItsTool(t *testing.T) {
+func TestMCPCallRowShowsTool(t *testing.T) {
 	t.Parallel()
 	first, second := decisionAt(1, "a", "r", audit.Allow), decisionAt(1, "b", "r", audit.Allow)
 	first.Route, first.Detail = "tickets", map[string]string{"tool": "search"}
 	second.Route, second.Detail = "tickets", map[string]string{"tool": "drop"}
+
 	if got := requestCell(&Entry{Record: &first}, nil).Text; got != "MCP tool search" {
-		t.Errorf("the row says %q", got)
+		t.Errorf("requestCell = %q, want \"MCP tool search\"", got)
 	}
 	if rows := Entries([]access.Record{first, second}); len(rows) != 2 {
-		t.Error("the record of one tool hides that of another")
+		t.Error("records for two different tools are merged, want 2 rows")
 	}
 }
 
-func TestAStatementHasOneRowWithItsResult(t *testing.T) {
+func TestSQLStatementAndResultShareOneRow(t *testing.T) {
 	t.Parallel()
 	event := func(node string, detail map[string]string) access.Record {
 		r := decisionAt(1, node, "r", "")
 		r.Kind, r.Route, r.Detail = audit.KindOutcome, "orders", detail
 		return r
 	}
+
 	var got []string
 	for _, e := range Entries([]access.Record{
 		event("a", map[string]string{"event": "statement", "statement": "1", "sql": "DROP TABLE t"}),
@@ -99,6 +107,7 @@ func TestAStatementHasOneRowWithItsResult(t *testing.T) {
 		what := eventCell(&e.Record.Record)
 		got = append(got, what.Text+" | "+what.Small+" | "+answerCell(e).Text)
 	}
+
 	want := []string{
 		"Requested subsystem sftp | On orders | ",
 		"id | Command on orders | ",
@@ -106,6 +115,6 @@ func TestAStatementHasOneRowWithItsResult(t *testing.T) {
 		"DROP TABLE t | Statement 1 on orders | 2 rows in 3 ms",
 	}
 	if !slices.Equal(got, want) {
-		t.Errorf("the rows are %q", got)
+		t.Errorf("rows = %q, want %q", got, want)
 	}
 }

@@ -39,7 +39,7 @@ func (twoSignIns) LastSignIns(context.Context) ([]*iapmeshv1.SignIn, error) {
 		{Identity: &iapmeshv1.UserIdentity{Subject: "okta/bob"}}}, nil
 }
 
-func TestPreviewReadsLocalUsersUnlessTheNodeIsCutOff(t *testing.T) {
+func TestPreviewReadsLocalUsersUnlessNodeIsCutOff(t *testing.T) {
 	t.Parallel()
 	docs, err := resource.Parse("menu.yaml",
 		[]byte("{kind: Route, name: menu, hosts: [menu.example.com], answer: {status: 200}, allow: [{anyone: true}]}"))
@@ -66,7 +66,7 @@ func TestPreviewReadsLocalUsersUnlessTheNodeIsCutOff(t *testing.T) {
 			page, err := preview(r, proposal{bases: map[string][]byte{}}, dryRun)
 			must.Do(t, err)
 			if how := page.Data.(*changePage).How; leader.downloads != tc.downloads || !strings.Contains(how, tc.how) {
-				t.Errorf("after %d downloads: %s", leader.downloads, how)
+				t.Errorf("downloads = %d and description = %q, want %d and %q", leader.downloads, how, tc.downloads, tc.how)
 			}
 		})
 	}

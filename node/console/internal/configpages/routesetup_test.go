@@ -10,7 +10,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestSetupShowsOnlyTheChecksOfItsRoute(t *testing.T) {
+func TestSetupShowsOnlyChecksOfItsRoute(t *testing.T) {
 	t.Parallel()
 	const passed, failed = iapmeshv1.CheckResult_CHECK_RESULT_OK, iapmeshv1.CheckResult_CHECK_RESULT_FINDING
 	const ingress = "http://ingress"
@@ -34,7 +34,7 @@ func TestSetupShowsOnlyTheChecksOfItsRoute(t *testing.T) {
 			got = append(got, row.Cells[0].Text+": "+row.Cells[1].Text)
 		}
 		if !slices.Equal(got, want) {
-			t.Errorf("%s: got %q, want %q", name, got, want)
+			t.Errorf("setup checks of route %s = %q, want %q", name, got, want)
 		}
 	}
 }

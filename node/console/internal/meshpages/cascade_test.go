@@ -16,7 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// stalledMesh has a leader that times out, and one view.
+// stalledMesh is a fake whose leader calls time out and whose view never changes.
 type stalledMesh struct{ view *state.View }
 
 func (stalledMesh) CallConn(context.Context, rpc.Func) error {
@@ -29,7 +29,7 @@ func (m stalledMesh) WaitRevision(context.Context, revision.Revision) (*state.Vi
 	return m.view, nil
 }
 
-func TestTimeoutSaysWhetherCascadeHasBegun(t *testing.T) {
+func TestTimeoutReportsWhetherCascadeHasBegun(t *testing.T) {
 	t.Parallel()
 	for cascade, begun := range map[keyring.Cascade]bool{"": false, keyring.CascadeKeep: false,
 		keyring.CascadeKill: true} {
@@ -41,7 +41,7 @@ func TestTimeoutSaysWhetherCascadeHasBegun(t *testing.T) {
 
 		_, err := revokeKey(r)
 		if !fault.Is(err, fault.Unavailable) || errors.As(err, new(web.PartialError)) != begun {
-			t.Errorf("with the stored cascade %q, the error is %#v", cascade, err)
+			t.Errorf("with the stored cascade %q: error = %#v, want Unavailable, marked as partial = %v", cascade, err, begun)
 		}
 	}
 }

@@ -16,7 +16,7 @@ func TestHealthyMeshWithoutUsableKeysHasPlainHeadings(t *testing.T) {
 	for target, want := range map[string]string{"/keys": "Provisioning keys", "/keys/setup": "setup",
 		"/session-keys": "Session keys", "/nodes": "Nodes", "/nodes/ctl-1": "ctl-1"} {
 		if s, _ := m.page(target); s.Heading != want {
-			t.Errorf("%s is headed %q, want %q", target, s.Heading, want)
+			t.Errorf("heading of %s = %q, want %q", target, s.Heading, want)
 		}
 	}
 	m.shows("/keys", "setup k-setup used up control proxy aggregator any 3 of 3 times")
@@ -74,7 +74,7 @@ func TestKeyPageShowsRotationBeforeNewKeyTakesOver(t *testing.T) {
 	m.shows("/keys/edge", "Rotation: the new key is awaiting approval", "k-next awaiting approval")
 }
 
-func TestKeyPageShowsSpreadOfRotation(t *testing.T) {
+func TestKeyPageShowsRotationProgress(t *testing.T) {
 	t.Parallel()
 	m := newFakeMesh(t, 200)
 	next := m.rotate("k-edge", "k-next", 100)
@@ -96,7 +96,7 @@ func TestKeyPageShowsSpreadOfRotation(t *testing.T) {
 	m.omits("/keys/edge", "Rotation:")
 }
 
-func TestKeyPageShowsSpreadOfRevocation(t *testing.T) {
+func TestKeyPageShowsRevocationProgress(t *testing.T) {
 	t.Parallel()
 	revoked := func(t *testing.T) *fakeMesh {
 		m := newFakeMesh(t, 200)

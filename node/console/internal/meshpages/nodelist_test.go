@@ -14,7 +14,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// requestWithManyNodes has the summary of 90 proxies in three regions. Those of us are down, and one of eu.
+// requestWithManyNodes returns a request whose status summarizes 90 proxies in three regions. All proxies
+// in us are down, and one in eu.
 func requestWithManyNodes(address string) *web.Request {
 	nodes, status := map[string]*keyring.Node{}, &iapmeshv1.Status{Warnings: []*iapmeshv1.Warning{{
 		Kind: iapmeshv1.WarningKind_WARNING_KIND_NODE_DOWN, Subject: health.SubjectManyNodes, Count: 31}}}
@@ -41,18 +42,18 @@ func wantPage(t *testing.T, name string, s *web.Page, want string) {
 		t.Fatal(err)
 	}
 	if all := s.Heading + "\n" + string(html); !regexp.MustCompile("(?s)" + want).MatchString(all) {
-		t.Errorf("want %s in:\n%s", want, all)
+		t.Errorf("the page does not match the pattern %s:\n%s", want, all)
 	}
 }
 
-func TestTheOverviewOfALargeMeshBeginsWithWhatIsWrong(t *testing.T) {
+func TestLargeMeshOverviewShowsProblemsFirst(t *testing.T) {
 	t.Parallel()
 	s := overviewWith(requestWithManyNodes("/"), &refusals{})
 	wantPage(t, "overview", s, `^1 problem. 2 of 3 regions are serving users.*href="/nodes">Show all nodes.*`+
 		`31 nodes have the same problem.*<h2>us .*no proxy responding.*/nodes\?region=us">Show 30 nodes.*`+
 		`<h2>eu .*29 of 30 proxies serving.*<dd>29</dd>.*>eu-29<.*<h2>ap .*serving`)
 	if down := s.Data.(overview).Regions[0].Nodes; len(down) != maxRegionNodes {
-		t.Errorf("a region shows %d nodes", len(down))
+		t.Errorf("the first region lists %d nodes, want maxRegionNodes", len(down))
 	}
 }
 
@@ -118,7 +119,7 @@ func TestNodeListShortensDevelopmentVersions(t *testing.T) {
 	for version, want := range map[string]string{"v0.7.0": "v0.7.0 ", "v0.7.0-rc.1": "v0.7.0-rc.1 ",
 		"v0.6.1-0.20270105093000-0123456789ab": "v0.6.1-… 0123456789ab"} {
 		if c := (nodeRow{version: version}).versionCell(); c.Text+" "+c.Small != want {
-			t.Errorf("%s is shown as %q and %q", version, c.Text, c.Small)
+			t.Errorf("version %s is shown as %q and %q, want %q together", version, c.Text, c.Small, want)
 		}
 	}
 }
@@ -132,24 +133,26 @@ func TestAddNodePageUsesSelectedRegion(t *testing.T) {
 	m.shows("/add-node?region=nowhere", "--grant proxy --region us-east")
 }
 
-func TestAMergedWarningNamesTheRegionsThatNobodyServes(t *testing.T) {
+func TestMergedWarningNamesRegionsWithoutProxy(t *testing.T) {
 	t.Parallel()
 	r := requestWithManyNodes("/")
 	wantPage(t, "overview", overviewWith(r, &refusals{}), `No proxy serves us\. Users there may be unable to connect`)
+
 	for _, region := range r.Status().Regions {
 		region.Serving = max(region.Serving, 1)
 	}
 	wantPage(t, "overview", overviewWith(r, &refusals{}), `Other proxies still serve their regions`)
 }
 
-func TestTheConsoleSaysWhoseSignInsEndAndWhenAProxyLeaves(t *testing.T) {
+func TestConsoleShowsPendingDepartureAndEndedSignIns(t *testing.T) {
 	t.Parallel()
 	r := requestWithManyNodes("/")
 	s := r.Status().Nodes[0]
 	s.Leaving = "it leaves soon"
+
 	got := fmt.Sprint(nodeFacts(r, r.View.Keyring.Nodes[s.Node.Id]),
 		effectsOf(r, &iapmeshv1.BlastRadius{Nodes: []*iapmeshv1.NodeChange{{Node: s.Node}}}))
 	if !regexp.MustCompile(`It leaves soon.*All users must sign in again`).MatchString(got) {
-		t.Error(got)
+		t.Errorf("node facts and effects = %s, want \"It leaves soon\" and \"All users must sign in again\"", got)
 	}
 }

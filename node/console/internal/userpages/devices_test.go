@@ -12,7 +12,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// pagedSessions has only the released interface.
+// pagedSessions implements only the released interface, which lists sessions page by page.
 type pagedSessions struct {
 	web.SignIns
 	byToken map[string]*iapmeshv1.ListSessionsResponse
@@ -24,7 +24,7 @@ func (s pagedSessions) ListSessions(
 	return s.byToken[req.PageToken], nil
 }
 
-// scannedSessions panics if it is asked for a page.
+// scannedSessions implements ScanSessions, and panics if ListSessions is called.
 type scannedSessions struct {
 	web.SignIns
 	entries []*directory.Entry
@@ -54,7 +54,7 @@ func TestDevicesCountSessionsFromEitherSource(t *testing.T) {
 		}
 
 		if d := known.Find("laptops/C02XK1"); d == nil || d.Sessions != 2 || !slices.Equal(d.Users, users) {
-			t.Errorf("%s: got %+v, want one session for each of %v", name, d, users)
+			t.Errorf("%s: device = %+v, want one session for each of %v", name, d, users)
 		}
 	}
 }

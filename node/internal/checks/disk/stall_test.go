@@ -27,10 +27,10 @@ func run(t *testing.T, w *disk.Watch) (stop func()) {
 	}
 }
 
-func TestWhichWritesAreTrouble(t *testing.T) {
+func TestSlowOrHangingWritesAreReportedAsStall(t *testing.T) {
 	t.Parallel()
 	for name, c := range map[string]struct {
-		each    time.Duration // that a write takes
+		each    time.Duration // how long each write takes
 		trouble string
 	}{
 		"quick":                              {time.Millisecond, ""},
@@ -53,45 +53,50 @@ func TestWhichWritesAreTrouble(t *testing.T) {
 				}}
 				disk, other := w.Add(dir), w.Add(filepath.Join(dir, "not yet there"))
 				stop := run(t, w)
-				time.Sleep(30 * time.Second) // nobody writes but the watch
+
+				time.Sleep(30 * time.Second) // only the watch itself writes during this time
 				err := disk.Trouble()
 				if (err != nil) != (c.trouble != "") || err != nil && !strings.HasSuffix(err.Error(), dir+" is stalled: "+c.trouble) {
-					t.Errorf("trouble: %v, want %q", err, c.trouble)
+					t.Errorf("Trouble = %v, want %q", err, c.trouble)
 				}
 				if err := other.Trouble(); err != nil {
-					t.Errorf("another directory: %v", err)
+					t.Errorf("Trouble of an unaffected directory = %v, want nil", err)
 				}
+
 				close(repaired)
 				time.Sleep(6 * time.Second)
 				if err := disk.Trouble(); err != nil {
-					t.Errorf("after the repair: %v", err)
+					t.Errorf("Trouble after the disk recovered = %v, want nil", err)
 				}
 				if files, _ := os.ReadDir(dir); len(files) > 0 {
-					t.Errorf("the directory has %v", files)
+					t.Errorf("the directory contains %v, want no leftover probe files", files)
 				}
+
 				stop()
 				if logged := strings.Contains(log.String(), `"a disk has stalled" dir=`+dir); logged != (err != nil) {
-					t.Errorf("trouble: %v; the log:\n%s", err, &log)
+					t.Errorf("Trouble was %v, want a log line about the hanging disk exactly if it was not nil; log:\n%s", err, &log)
 				}
 			})
 		})
 	}
 }
 
-func TestAnAnnouncedWriteCountsThoughOthersReturn(t *testing.T) {
+func TestHangingRegisteredWriteIsReportedWhileProbesSucceed(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := &disk.Watch{Logger: slog.New(slog.DiscardHandler)}
 		stalled := w.Add(t.TempDir())
 		defer run(t, w)()
+
 		done := stalled.Writing()
 		time.Sleep(disk.HangsAfter - time.Millisecond)
 		if err := stalled.Trouble(); err != nil {
-			t.Errorf("too early: %v", err)
+			t.Errorf("Trouble before HangsAfter = %v, want nil", err)
 		}
+
 		time.Sleep(2 * time.Second)
 		if stalled.Trouble() == nil {
-			t.Error("no trouble")
+			t.Error("Trouble after HangsAfter = nil, want an error")
 		}
 		done()
 	})

@@ -11,12 +11,13 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// meshAnswer is the key set of this mesh. Its other fields answer the question for the client address.
+// meshAnswer returns this mesh's JWKS response with extra fields, in which a proxy reports the client
+// address that it sees.
 func meshAnswer(fields string) string { return `{"keys": [{"kid": "ours"}]` + fields + `}` }
 
 func TestClientAddress(t *testing.T) {
 	t.Parallel()
-	const public, private = "198.51.100.1", "10.0.0.9" // of the load balancer; the node asks from 192.0.2.2:50000
+	const public, private = "198.51.100.1", "10.0.0.9" // addresses of the load balancer; the node connects from 192.0.2.2:50000
 	direct := func(peer string) string { return fmt.Sprintf(`, "peer": %q`, peer) }
 	forwarded := func(trusted bool, client, origin string) string {
 		return fmt.Sprintf(`, "peer": "10.0.0.9:1", "forwarded": true, "trusted": %t, "client": %q, "origin": %q`,
@@ -41,10 +42,10 @@ func TestClientAddress(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			inBubble(t, func(t *testing.T) {
 				w := newTestMesh(t, []string{"app.test"}, "eu/px")
-				w.wire(tc.dns, map[string]port{tc.dns + ":443": server(t, true, 200, meshAnswer(tc.seen))})
+				w.simulateNetwork(tc.dns, map[string]port{tc.dns + ":443": server(t, true, 200, meshAnswer(tc.seen))})
 				w.nodes["px"].Key = ed25519.NewKeyFromSeed(make([]byte, ed25519.SeedSize))
 
-				has(t, w.diagnose(), fmt.Sprintf("%s dns client address through %s:443 [eu/px] %s", tc.result,
+				wantChecks(t, w.diagnose(), fmt.Sprintf("%s dns client address through %s:443 [eu/px] %s", tc.result,
 					tc.dns, tc.says))
 			})
 		})
@@ -67,14 +68,14 @@ func TestPlainHTTP(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			inBubble(t, func(t *testing.T) {
 				w := newTestMesh(t, []string{"app.test"}, "eu/px")
-				w.wire(dns, map[string]port{dns + ":443": server(t, true, 200, meshAnswer("")), dns + ":80": tc.port80})
+				w.simulateNetwork(dns, map[string]port{dns + ":443": server(t, true, 200, meshAnswer("")), dns + ":80": tc.port80})
 				w.view.Config.Settings.HSTS = resource.Duration(tc.hsts)
 
 				got := w.diagnose()
 				if tc.result != "" {
-					has(t, got, tc.result+object)
+					wantChecks(t, got, tc.result+object)
 				} else if all := strings.Join(got, "\n"); strings.Contains(all, object) {
-					t.Error(all)
+					t.Errorf("want no check of port 80 when HSTS is set, got:\n%s", all)
 				}
 			})
 		})
@@ -85,13 +86,13 @@ func TestConsoleNeedsAListener(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		w := newTestMesh(t, []string{"app.test"}, "eu/px")
 		w.view.Config.Settings.Console.Hosts = []string{"console.test"}
-		has(t, w.diagnose(), "FINDING nodes the console [] Settings has console.hosts (console.test), but no")
+		wantChecks(t, w.diagnose(), "FINDING nodes the console [] Settings has console.hosts (console.test), but no")
 
 		w.nodes["ctl"].Hosts.Console = oneFile{}
-		has(t, w.diagnose(), "OK nodes the console")
+		wantChecks(t, w.diagnose(), "OK nodes the console")
 
-		w.nodes["ctl"] = nil // it runs an older release
-		has(t, w.diagnose(), "NOT_CHECKED nodes the console")
+		w.nodes["ctl"] = nil // the node runs an older release
+		wantChecks(t, w.diagnose(), "NOT_CHECKED nodes the console")
 	})
 }
 
@@ -102,12 +103,12 @@ func TestConsoleAddressThatRefusesConnections(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			inBubble(t, func(t *testing.T) {
 				w := newTestMesh(t, []string{"app.test"}, "eu/px")
-				w.wire(dns, map[string]port{dns + ":443": server(t, true, 200, meshAnswer("")), dns + ":8443": console})
+				w.simulateNetwork(dns, map[string]port{dns + ":443": server(t, true, 200, meshAnswer("")), dns + ":8443": console})
 				w.view.Config.Settings.Console.Hosts = []string{"console.test"}
 
 				got := strings.Join(w.diagnose(), "\n")
 				if strings.Contains(got, "NOT_CHECKED dns the console at console.test") != (name == "refused") {
-					t.Error(got)
+					t.Errorf("want NOT_CHECKED for the console only if its port refuses connections, got:\n%s", got)
 				}
 			})
 		})
@@ -120,6 +121,6 @@ func TestSelfCheckNeedsNoLeader(t *testing.T) {
 		w.nodes["px"].SelfCheck = func() []*iapmeshv1.Warning {
 			return []*iapmeshv1.Warning{{Kind: iapmeshv1.WarningKind_WARNING_KIND_RESTART, Subject: "px", Text: "no key"}}
 		}
-		has(t, w.diagnose(), "FINDING warnings node px [eu/px] no key")
+		wantChecks(t, w.diagnose(), "FINDING warnings node px [eu/px] no key")
 	})
 }

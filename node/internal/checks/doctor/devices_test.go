@@ -17,7 +17,7 @@ import (
 
 func TestProxiesTryTheDeviceURL(t *testing.T) {
 	t.Parallel()
-	const covered = "example.com" // by the certificate of httptest
+	const covered = "example.com" // a host that the httptest certificate covers
 	asks := func() *tls.Config { return &tls.Config{ClientAuth: tls.RequestClientCert} }
 	for name, tc := range map[string]struct {
 		host          string
@@ -38,6 +38,7 @@ func TestProxiesTryTheDeviceURL(t *testing.T) {
 			server.TLS = tc.server
 			server.StartTLS()
 			defer server.Close()
+
 			w := newTestMesh(t, nil, "eu/px")
 			w.view.Config.Settings.DeviceURL = "https://" + tc.host
 			w.nodes["px"].Dial = func(ctx context.Context, network, address string) (net.Conn, error) {
@@ -46,17 +47,20 @@ func TestProxiesTryTheDeviceURL(t *testing.T) {
 				}
 				return new(net.Dialer).DialContext(ctx, network, server.Listener.Addr().String())
 			}
+
 			check := func() []string {
 				resp, err := w.nodes["px"].CheckNetwork(t.Context(), &iapmeshv1.CheckNetworkRequest{})
 				must.Do(t, err)
-				return lines(t, resp.Checks)
+				return formatChecks(t, resp.Checks)
 			}
+
 			want := tc.result + " dns device_url https://" + tc.host + " [] " + tc.cause
-			if count(check(), want) > 0 {
-				t.Error("it was tried without a DeviceAuthority")
+			if countWithPrefix(check(), want) > 0 {
+				t.Error("the device URL was checked without a DeviceAuthority, want no check")
 			}
+
 			w.view.Config.DeviceCAs = make([]resource.DeviceCA, 1)
-			has(t, check(), want)
+			wantChecks(t, check(), want)
 		})
 	}
 }

@@ -10,7 +10,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestControlNodesTryTheIssuersOfKeys(t *testing.T) {
+func TestControlNodesCheckTokenIssuersOfKeys(t *testing.T) {
 	t.Parallel()
 	w, up, down := newTestMesh(t, nil, "eu/px"), platformtest.Start(t), platformtest.Start(t)
 	down.Down.Store(true)
@@ -20,6 +20,7 @@ func TestControlNodesTryTheIssuersOfKeys(t *testing.T) {
 		"3": {Name: "held", State: keyring.KeyActive, Token: &keyring.TokenRule{Issuer: down.URL, Keys: down.Keys()}},
 		"4": {Name: "over", State: keyring.KeyRevoked, Token: &keyring.TokenRule{Issuer: down.URL}},
 	}
+
 	const ok, finding = iapmeshv1.CheckResult_CHECK_RESULT_OK, iapmeshv1.CheckResult_CHECK_RESULT_FINDING
 	for node, want := range map[string]map[string]iapmeshv1.CheckResult{
 		"ctl": {"up": ok, "down": finding, "held": ok}, "px": {},
@@ -29,13 +30,13 @@ func TestControlNodesTryTheIssuersOfKeys(t *testing.T) {
 		for _, c := range resp.Checks {
 			if _, key, found := strings.Cut(c.Object, " of key "); found {
 				if want[key] != c.Result {
-					t.Errorf("%s: %v", node, c)
+					t.Errorf("node %s returned the unexpected issuer check %v", node, c)
 				}
 				delete(want, key)
 			}
 		}
 		if len(want) > 0 {
-			t.Errorf("%s has not tried %v", node, want)
+			t.Errorf("node %s did not check the issuers of these keys: %v", node, want)
 		}
 	}
 }

@@ -29,16 +29,16 @@ import (
 type testMesh struct {
 	t       *testing.T
 	view    *state.View
-	nodes   map[string]*doctor.Node // nil: it has no such service, as in 0.2
-	hanging string                  // a node that accepts no connection
+	nodes   map[string]*doctor.Node // a nil entry is a node without the check service, as in release 0.2
+	hanging string                  // a node that never accepts a connection
 	stopped string                  // a node that refuses connections
-	older   string                  // a node that sends no codes, as in 0.5
+	older   string                  // a node that sends no check codes, as in release 0.5
 	mesh    *doctor.Mesh
 }
 
 func (w *testMesh) Load() *state.View { return w.view }
 
-// newTestMesh has a route for each host, and a proxy for each REGION/NAME.
+// newTestMesh returns a mesh with a route for each host, and a proxy for each "REGION/NAME".
 func newTestMesh(t *testing.T, hosts []string, proxies ...string) *testMesh {
 	t.Helper()
 	yaml := "kind: Settings\nname: mesh\nissuer: https://auth.localhost\nsign_in_host: auth.localhost\n"
@@ -46,10 +46,12 @@ func newTestMesh(t *testing.T, hosts []string, proxies ...string) *testMesh {
 		yaml += fmt.Sprintf("---\nkind: Route\nname: r%d\nhosts: [%q]\nupstreams: [{url: 'http://127.0.0.1:1'}]\n"+
 			"allow: [{anyone: true}]\n", i, host)
 	}
+
 	docs, err := resource.Parse("mesh.yaml", []byte(yaml))
 	must.Do(t, err)
 	config, err := resource.Compile(docs, nil)
 	must.Do(t, err)
+
 	w := &testMesh{t: t, nodes: map[string]*doctor.Node{}}
 	contents := keyring.Contents{Nodes: map[string]*keyring.Node{}}
 	for i, both := range append([]string{"eu/ctl"}, proxies...) {
@@ -69,12 +71,13 @@ func newTestMesh(t *testing.T, hosts []string, proxies ...string) *testMesh {
 		}
 		contents.Nodes[name], w.nodes[name] = record, n
 	}
+
 	w.view = &state.View{Keyring: keyring.NewSnapshot(revision.Revision{}, contents), Config: config}
 	w.mesh = &doctor.Mesh{NodeID: "ctl", Views: w, Dial: w.dial, Now: time.Now}
 	return w
 }
 
-// oneFile shows one certificate for every name.
+// oneFile serves the same certificate for every name.
 type oneFile struct{ *tls.Certificate }
 
 func (f oneFile) Shown(string) (*tls.Certificate, string) { return f.Certificate, "apps.crt" }
@@ -89,8 +92,8 @@ func (w *testMesh) dial(n *keyring.Node) (*grpc.ClientConn, error) {
 	requireCodes := func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
 		resp, err := next(ctx, req)
 		for _, c := range resp.(interface{ GetChecks() []*iapmeshv1.Check }).GetChecks() {
-			if c.Code == "" { // the control node would fill it in
-				w.t.Errorf("no code: %v", c)
+			if c.Code == "" { // check this here, because the control node would fill in a missing code
+				w.t.Errorf("check has no code: %v", c)
 			}
 			if n.ID == w.older {
 				c.Code, c.Objects = "", nil
@@ -98,6 +101,7 @@ func (w *testMesh) dial(n *keyring.Node) (*grpc.ClientConn, error) {
 		}
 		return resp, err
 	}
+
 	listener, server := bufconn.Listen(1<<20), grpc.NewServer(grpc.UnaryInterceptor(requireCodes))
 	if node := w.nodes[n.ID]; node != nil {
 		iapmeshv1.RegisterNodeCheckServiceServer(server, node)
@@ -106,6 +110,7 @@ func (w *testMesh) dial(n *keyring.Node) (*grpc.ClientConn, error) {
 		go func() { _ = server.Serve(listener) }()
 	}
 	w.t.Cleanup(server.Stop)
+
 	return grpc.NewClient("passthrough:///"+n.ID, grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) {
 			if n.ID == w.stopped {
@@ -115,38 +120,38 @@ func (w *testMesh) dial(n *keyring.Node) (*grpc.ClientConn, error) {
 		}))
 }
 
-// diagnose returns a line for each check: RESULT area object [nodes] cause.
+// diagnose runs all checks, and returns one line per check in the form "RESULT area object [nodes] cause".
 func (w *testMesh) diagnose() []string {
 	w.t.Helper()
 	resp, err := w.mesh.Diagnose(w.t.Context(), nil)
 	if err != nil {
-		w.t.Error(err)
+		w.t.Errorf("Diagnose failed: %v", err)
 	}
-	return lines(w.t, resp.GetChecks())
+	return formatChecks(w.t, resp.GetChecks())
 }
 
-func lines(t *testing.T, checks []*iapmeshv1.Check) (out []string) {
+func formatChecks(t *testing.T, checks []*iapmeshv1.Check) (out []string) {
 	t.Helper()
 	for _, c := range checks {
 		out = append(out, fmt.Sprintf("%s %s %s %v %s", strings.TrimPrefix(c.Result.String(), "CHECK_RESULT_"), c.Area,
 			c.Object, c.Nodes, c.Cause))
 		if c.Code == "" || c.Object == "" || c.Cause == "" || (c.Remedy == "") != (c.Result == iapmeshv1.CheckResult_CHECK_RESULT_OK) {
-			t.Errorf("incomplete: %v", c)
+			t.Errorf("check %v is incomplete, want a code, an object, a cause, and a remedy unless it is OK", c)
 		}
 	}
 	return out
 }
 
-func count(lines []string, prefix string) int {
+func countWithPrefix(lines []string, prefix string) int {
 	return len(slices.DeleteFunc(slices.Clone(lines), func(l string) bool { return !strings.HasPrefix(l, prefix) }))
 }
 
-// has wants one line for each prefix.
-func has(t *testing.T, lines []string, prefixes ...string) {
+// wantChecks checks that exactly one line starts with each prefix.
+func wantChecks(t *testing.T, lines []string, prefixes ...string) {
 	t.Helper()
 	for _, prefix := range prefixes {
-		if count(lines, prefix) != 1 {
-			t.Errorf("want one %q in\n%.5000s", prefix, strings.Join(lines, "\n"))
+		if countWithPrefix(lines, prefix) != 1 {
+			t.Errorf("want exactly one check that starts with %q, got:\n%.5000s", prefix, strings.Join(lines, "\n"))
 		}
 	}
 }

@@ -8,7 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-func TestOnlyANodeThatUsersReachIsToBeTakenOutOfDNS(t *testing.T) {
+func TestRemedyMentionsDNSOnlyForPublicProxies(t *testing.T) {
 	for kind, edit := range map[string]func(*keyring.Node){
 		"public":   func(*keyring.Node) {},
 		"private":  func(n *keyring.Node) { n.Private = true },
@@ -17,8 +17,10 @@ func TestOnlyANodeThatUsersReachIsToBeTakenOutOfDNS(t *testing.T) {
 		w := newTestMesh(t, nil, "eu/px")
 		edit(w.view.Keyring.Nodes["px"])
 		w.nodes["px"].Unready = func() []string { return []string{"it stops"} }
+
 		resp, err := w.nodes["px"].CheckNode(t.Context(), nil)
 		must.Do(t, err)
+
 		var remedy string
 		for _, c := range resp.Checks {
 			if c.Object == "node px" {
@@ -26,7 +28,7 @@ func TestOnlyANodeThatUsersReachIsToBeTakenOutOfDNS(t *testing.T) {
 			}
 		}
 		if remedy == "" || strings.Contains(remedy, "DNS") != (kind == "public") {
-			t.Errorf("%s: the remedy is %q", kind, remedy)
+			t.Errorf("%s node: remedy = %q, want one that mentions DNS only for a public node", kind, remedy)
 		}
 	}
 }

@@ -16,20 +16,22 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// withDeadProxies runs the checks in a mesh with one proxy that works. It also returns how many dead ones
-// were tried.
+// withDeadProxies runs the checks in a mesh with one working proxy and the given number of dead ones. It
+// also returns how many dead proxies were dialed.
 func withDeadProxies(t *testing.T, dead int, markedSilent bool) (checks []string, tried int) {
 	t.Helper()
 	proxies := []string{"eu/px"}
 	for i := range dead {
 		proxies = append(proxies, fmt.Sprintf("eu/dead-%02d", i))
 	}
+
 	w := newTestMesh(t, []string{"app.localhost"}, proxies...)
 	for name, n := range w.view.Keyring.Nodes {
 		if markedSilent && strings.HasPrefix(name, "dead") {
 			n.Silent, n.CertExpiresAt = true, time.Now()
 		}
 	}
+
 	var dials atomic.Int32
 	w.mesh.Dial = func(n *keyring.Node) (*grpc.ClientConn, error) {
 		if !strings.HasPrefix(n.Name, "dead") {
@@ -44,22 +46,23 @@ func withDeadProxies(t *testing.T, dead int, markedSilent bool) (checks []string
 func TestChecksDoNotGrowWithDeadProxies(t *testing.T) {
 	t.Parallel()
 	few, tried := withDeadProxies(t, health.MaxOfKind, true)
-	if tried != health.MaxOfKind || count(few, "FINDING nodes node dead-") != health.MaxOfKind {
-		t.Errorf("of a few, %d were tried: %q", tried, few)
+	if tried != health.MaxOfKind || countWithPrefix(few, "FINDING nodes node dead-") != health.MaxOfKind {
+		t.Errorf("with few dead proxies, %d were dialed, want all of them and a finding for each; checks: %q", tried, few)
 	}
+
 	for marked, want := range map[bool]string{
 		true:  "NOT_CHECKED nodes many nodes [] 30 proxies are not reporting and were not checked: dead-00, dead-01, dead-02 and 27 more",
 		false: "FINDING nodes many nodes [] 30 proxies are not responding (dead-00, dead-01, dead-02 and 27 more), for example dead-00: connection refused",
 	} {
 		checks, tried := withDeadProxies(t, 30, marked)
-		has(t, checks, want, "OK clocks node px")
+		wantChecks(t, checks, want, "OK clocks node px")
 		for _, line := range checks {
 			if strings.Contains(line, "node dead-") && !strings.HasPrefix(line, "OK") {
-				t.Errorf("marked as silent: %t: %s", marked, line)
+				t.Errorf("marked silent = %t: got the per-node check %s, want the dead proxies merged", marked, line)
 			}
 		}
 		if marked && tried > 0 {
-			t.Errorf("%d silent proxies were tried", tried)
+			t.Errorf("%d silent proxies were dialed, want 0", tried)
 		}
 	}
 }
@@ -82,9 +85,9 @@ func TestSlowProxiesAreNotReportedAsDown(t *testing.T) {
 	}
 
 	checks := w.diagnose()
-	has(t, checks, "NOT_CHECKED nodes many nodes [] the checks of 14 proxies timed out (slow-00,",
+	wantChecks(t, checks, "NOT_CHECKED nodes many nodes [] the checks of 14 proxies timed out (slow-00,",
 		"FINDING nodes node dead [] it is not responding")
-	if count(checks, "FINDING nodes many nodes") > 0 {
-		t.Errorf("slow proxies are a finding: %q", checks)
+	if countWithPrefix(checks, "FINDING nodes many nodes") > 0 {
+		t.Errorf("checks = %q, want slow proxies not reported as a finding", checks)
 	}
 }

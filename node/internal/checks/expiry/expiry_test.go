@@ -28,28 +28,30 @@ const (
 	expired = "certificate_file "
 )
 
-// cert is a certificate in PEM that is a year old.
+// cert returns a PEM certificate that was issued a year ago and expires after left.
 func cert(name string, left time.Duration) string { return certtest.New(name, year, left).PEM }
 
-// expect wants one warning for each pattern: its kind, a space, and a part of its text.
+// expect checks that there is one warning per pattern. A pattern is the warning's kind, a space, and a part
+// of its text.
 func expect(t *testing.T, got []*iapmeshv1.Warning, patterns ...string) {
 	t.Helper()
 	if len(patterns) == 1 && patterns[0] == "" {
 		patterns = nil
 	}
 	if len(got) != len(patterns) {
-		t.Fatalf("got %v, want %q", got, patterns)
+		t.Fatalf("warnings = %v, want %q", got, patterns)
 	}
 
 	for i, pattern := range patterns {
 		kind, text, _ := strings.Cut(pattern, " ")
 		if health.KindName(got[i].Kind) != kind || !strings.Contains(got[i].Text, text) {
-			t.Errorf("got %v, want %q", got[i], pattern)
+			t.Errorf("warning = %v, want %q", got[i], pattern)
 		}
 	}
 }
 
-// watchFile returns a function that replaces a file, and checks it at a time after now.
+// watchFile returns a function that replaces a certificate file's content, and returns the file's warnings
+// at the given time from now.
 func watchFile(t *testing.T, use expiry.Use, forHost bool) func(string, time.Duration) []*iapmeshv1.Warning {
 	path := filepath.Join(t.TempDir(), "tls.crt")
 	local := &expiry.Local{Files: []expiry.File{{Field: "tls", Path: path, Use: use}}}
@@ -64,7 +66,7 @@ func watchFile(t *testing.T, use expiry.Use, forHost bool) func(string, time.Dur
 	}
 }
 
-func TestBundles(t *testing.T) {
+func TestCABundleExpiryWarnings(t *testing.T) {
 	t.Parallel()
 	var roots string
 	for i := range 20 {
@@ -94,7 +96,7 @@ func TestBundles(t *testing.T) {
 	}
 }
 
-func TestPresentedCertificates(t *testing.T) {
+func TestPresentedCertificateExpiryWarnings(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		use         expiry.Use
@@ -165,7 +167,7 @@ func samlProvider(attributes string, left time.Duration) string {
 			`Binding="urn:oasis:names:tc:SAML:2.0:bindings:HTTP-Redirect"/></IDPSSODescriptor></EntityDescriptor>`)
 }
 
-func TestSAMLMetadata(t *testing.T) {
+func TestSAMLMetadataExpiryWarnings(t *testing.T) {
 	t.Parallel()
 	until := func(left time.Duration) string {
 		return `validUntil="` + time.Now().Add(left).UTC().Format(time.RFC3339) + `"`
@@ -201,7 +203,7 @@ func TestWarningsDoNotGrowWithRoutes(t *testing.T) {
 
 	got := watch.Warnings(viewOf(t, separate, keyring.Contents{}), time.Now())
 	if len(got) != 21 || !strings.Contains(got[20].Text, "5 more certificates") {
-		t.Errorf("got %v, want 20 warnings and one that counts the rest", got)
+		t.Errorf("warnings = %v, want 20 and one that counts the rest", got)
 	}
 }
 
@@ -213,11 +215,11 @@ func TestApplyWarnsAboutChangedResources(t *testing.T) {
 	got := expiry.OfChanges(v.Config, []*iapmeshv1.ResourceChange{{Kind: "Route", Name: "new", Action: "created"},
 		{Kind: "Route", Name: "old", Action: "unchanged"}, {Kind: "Route", Name: "gone", Action: "deleted"}}, time.Now())
 	if len(got) != 1 || !strings.HasPrefix(got[0].Text, `Route/new: upstreams[0].ca: the certificate "a" expires`) {
-		t.Error(got)
+		t.Errorf("OfChanges = %v, want one warning, about the created route", got)
 	}
 }
 
-func TestIssuerCAOfProvisioningKey(t *testing.T) {
+func TestExpiringTokenIssuerCAWarnsForActiveKey(t *testing.T) {
 	t.Parallel()
 	token, later := &keyring.TokenRule{CA: cert("a", day)}, time.Now().Add(year)
 	v := viewOf(t, "", keyring.Contents{Keys: map[string]*keyring.Key{
@@ -227,7 +229,7 @@ func TestIssuerCAOfProvisioningKey(t *testing.T) {
 	expect(t, new(expiry.Resources).Warnings(v, time.Now()), soon+"key fleet: the CA of its token issuer")
 }
 
-// plainSecrets takes the ciphertext for the value, and counts its calls.
+// plainSecrets treats a secret's ciphertext as its value, and counts the calls of Open.
 type plainSecrets struct{ opened int }
 
 func (p *plainSecrets) Open(s *keyring.Snapshot, group, name string) ([]byte, error) {
@@ -235,7 +237,7 @@ func (p *plainSecrets) Open(s *keyring.Snapshot, group, name string) ([]byte, er
 	return s.Secrets[group+"/"+name].Ciphertext, nil
 }
 
-func TestCertificatesInSecrets(t *testing.T) {
+func TestCertificatesInUsedSecretsWarnOfExpiry(t *testing.T) {
 	t.Parallel()
 	contents := keyring.Contents{Secrets: map[string]*keyring.Secret{}, Nodes: map[string]*keyring.Node{
 		"px": {ID: "px", Region: "eu", State: keyring.NodeActive, Roles: []keyring.Role{keyring.RoleProxy}}}}
@@ -254,7 +256,7 @@ func TestCertificatesInSecrets(t *testing.T) {
 			soon+"secret saml (the mesh's SAML key)")
 	}
 	if secrets.opened != 2 {
-		t.Errorf("two secrets were decrypted %d times", secrets.opened)
+		t.Errorf("Open was called %d times, want 2: once for each secret in use", secrets.opened)
 	}
 }
 

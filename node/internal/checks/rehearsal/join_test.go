@@ -13,7 +13,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// deployment is a proxy that is bound to the key "own", and whose file holds another key.
+// deployment describes a proxy that is bound to the provisioning key "own", and whose key file holds a
+// different key.
 type deployment struct {
 	key, own *keyring.Key
 	node     *keyring.Node
@@ -21,7 +22,7 @@ type deployment struct {
 	inline   bool
 }
 
-func TestJoinKeyIsComparedWithTheView(t *testing.T) {
+func TestJoinPlanChecksKeyAgainstReplicatedState(t *testing.T) {
 	t.Parallel()
 	now := time.Date(2030, 1, 1, 0, 0, 0, 0, time.UTC)
 	secret := must.Get(keyring.GenerateKey([32]byte{1}, nil))
@@ -121,13 +122,13 @@ func TestJoinKeyIsComparedWithTheView(t *testing.T) {
 			View:    func() *state.View { return view }, Now: func() time.Time { return now }}.Plan()
 
 		if (plan.Problem == "") != (tc.want == "") || !strings.Contains(plan.Problem, tc.want) {
-			t.Errorf("%s: got %q, want %q", name, plan.Problem, tc.want)
+			t.Errorf("%s: Problem = %q, want it to contain %q (no problem if that is empty)", name, plan.Problem, tc.want)
 		}
 		if (plan.Attempt != nil) != tc.dryRun {
-			t.Errorf("%s: a dry run is planned: %v", name, !tc.dryRun)
+			t.Errorf("%s: dry run planned = %v, want %v", name, !tc.dryRun, tc.dryRun)
 		}
 		if _, leaked := keyring.FindSecret(plan.Problem); leaked {
-			t.Errorf("%s: the warning quotes the key", name)
+			t.Errorf("%s: the warning contains the secret key, want it left out", name)
 		}
 	}
 }

@@ -12,13 +12,13 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/checks/rehearsal"
 )
 
-func TestVaultToken(t *testing.T) {
+func TestVaultTokenIsRenewedAndWarnsNearMaxTTL(t *testing.T) {
 	t.Parallel()
 	const never = 1000 * day
 
 	for name, tc := range map[string]struct {
 		period, maxTTL  time.Duration
-		outage          [2]time.Duration // from, until
+		outage          [2]time.Duration // start and end of a Vault outage, measured from when the token was issued
 		unused          bool
 		pass            time.Duration
 		expired, warned bool
@@ -38,7 +38,7 @@ func TestVaultToken(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
 				issued := time.Now()
-				var expires atomic.Int64 // since it was issued
+				var expires atomic.Int64 // expiry time, as a duration since the token was issued
 				expires.Store(int64(tc.period))
 
 				renew := func(context.Context) (left, lifetime time.Duration, err error) {
@@ -61,7 +61,8 @@ func TestVaultToken(t *testing.T) {
 				synctest.Wait()
 				expired, problem := int64(tc.pass) >= expires.Load(), token.Problem()
 				if expired != tc.expired || (problem != "") != tc.warned || failures.Load() != tc.failures {
-					t.Errorf("expired: %v, failures: %d, problem: %q", expired, failures.Load(), problem)
+					t.Errorf("token expired = %v, failures = %d, problem = %q; want expired = %v, failures = %v, a problem = %v",
+						expired, failures.Load(), problem, tc.expired, tc.failures, tc.warned)
 				}
 			})
 		})

@@ -6,7 +6,8 @@ import (
 	"testing"
 )
 
-// allow takes rules such as "1,2 mfa": the groups, and an optional condition.
+// allow builds the JSON for allow rules. Each rule is given as a list of groups and an optional condition,
+// such as "1,2 mfa".
 func allow(rules ...string) string {
 	conditions := map[string]string{"mfa": `,"mfa":"1h"`, "get": `,"methods":["GET"]`}
 	for i, rule := range rules {
@@ -61,7 +62,7 @@ func TestRestoredFields(t *testing.T) {
 			paths = append(paths, v.path)
 		}
 		if got := strings.Join(slices.Compact(paths), " "); got != tc.want {
-			t.Errorf("%s: got %q, want %q", name, got, tc.want)
+			t.Errorf("%s: restored fields = %q, want %q", name, got, tc.want)
 		}
 	}
 }

@@ -32,7 +32,8 @@ func checkForms(t *testing.T, rules map[string]string) {
 			granted, _, err := configedit.Grant(config, config.Route("wiki"), input, nil)
 			must.Do(t, err)
 			if rulesOf(added) != want || rulesOf(granted) != want {
-				t.Errorf("added %s, granted %s, want %s", rulesOf(added), rulesOf(granted), want)
+				t.Errorf("NewRoute gives the rules %s and Grant gives %s, want %s from both",
+					rulesOf(added), rulesOf(granted), want)
 			}
 
 			again, _, err := configedit.Grant(config, granted, input, nil)
@@ -40,7 +41,8 @@ func checkForms(t *testing.T, rules map[string]string) {
 			removed, _, err := configedit.Revoke(config, granted, input)
 			must.Do(t, err)
 			if rulesOf(again) != want || len(removed.Allow) > 0 {
-				t.Errorf("after a second grant %s, after removal %s", rulesOf(again), rulesOf(removed))
+				t.Errorf("rules after a second grant = %s, want them unchanged; rules after the removal = %s, want none",
+					rulesOf(again), rulesOf(removed))
 			}
 		})
 	}
@@ -68,7 +70,7 @@ func TestReleasedFormInputsKeepTheirMeaning(t *testing.T) {
 	})
 }
 
-func TestFormsAcceptSetupsAnswers(t *testing.T) {
+func TestFormsAcceptSameInputAsSetupCommand(t *testing.T) {
 	t.Parallel()
 	checkForms(t, map[string]string{
 		"everyone":            `[{"authenticated":true}]`,
@@ -94,7 +96,7 @@ func TestNewRouteCompletesTheUpstream(t *testing.T) {
 		{configedit.Web, "unix:/run/wiki.sock", "", "unix:/run/wiki.sock"},
 		{configedit.SSH, "10.0.0.4", "", "ssh://10.0.0.4:22"},
 
-		// Without a URL, the address must be refused.
+		// Cases without want must be rejected.
 		{kind: configedit.Web, address: "ssh://10.0.0.4"},
 		{kind: configedit.SSH, address: "unix:/run/ssh.sock"},
 		{kind: configedit.Database, address: "10.0.0.7:5432"},
@@ -107,7 +109,8 @@ func TestNewRouteCompletesTheUpstream(t *testing.T) {
 
 		r, err := configedit.NewRoute(config, a)
 		if (err != nil) != (tc.want == "") || err == nil && r.Upstreams[0].URL != tc.want {
-			t.Errorf("%s %s: got %+v, %v", tc.kind, tc.address, r, err)
+			t.Errorf("NewRoute(%s, %s) = %+v, %v; want upstream %q, or an error if that is empty",
+				tc.kind, tc.address, r, err, tc.want)
 		}
 	}
 }

@@ -24,7 +24,8 @@ const (
 `
 )
 
-// scenario replaces pairs of texts in a configuration. want has a part of each expected finding.
+// scenario edits a configuration by replacing the old/new pairs in edits. want has a substring of each
+// expected finding.
 type scenario struct{ edits, want []string }
 
 func (s scenario) check(t *testing.T, c impact.Change, before string) {
@@ -37,11 +38,11 @@ func (s scenario) check(t *testing.T, c impact.Change, before string) {
 	got := finding.Texts(slices.Concat(c.AdminRoles(), c.StrandedKeys(), c.LiteralCredentials(), c.PrivateKeys(),
 		c.SignInLoops()))
 	if !slices.EqualFunc(got, s.want, strings.Contains) {
-		t.Errorf("after %q:\n%s\nwant %q", s.edits, strings.Join(got, "\n"), s.want)
+		t.Errorf("findings after the edits %q:\n%s\nwant %q", s.edits, strings.Join(got, "\n"), s.want)
 	}
 }
 
-func TestAdminRoles(t *testing.T) {
+func TestFindingsForAdminRoleChanges(t *testing.T) {
 	t.Parallel()
 	c := impact.Change{Keyring: new(keyring.Snapshot), Caller: "corp/1",
 		Session: &iapmeshv1.AdminSession{Subject: "corp/1", Groups: []string{"corp/platform"}},
@@ -91,7 +92,7 @@ func TestAdminRoles(t *testing.T) {
 	})
 }
 
-func TestZoneEditors(t *testing.T) {
+func TestFindingsForZoneEditorChanges(t *testing.T) {
 	t.Parallel()
 	c := impact.Change{Keyring: new(keyring.Snapshot), Users: []identity.Identity{
 		{Subject: "corp/1", Email: "olga@example.com", Groups: []string{"corp/platform", "corp/eng"}},
@@ -117,7 +118,7 @@ func TestZoneEditors(t *testing.T) {
 	}
 }
 
-func TestStrandedKeysAndCredentials(t *testing.T) {
+func TestFindingsForStrandedKeysAndLiteralCredentials(t *testing.T) {
 	t.Parallel()
 	route := func(name, more string) string {
 		return "---\n{kind: Route, name: " + name + ", hosts: [" + name + ".example.com], " +
@@ -163,7 +164,7 @@ func TestStrandedKeysAndCredentials(t *testing.T) {
 	}
 }
 
-func TestPrivateKeyUnderADottedTag(t *testing.T) {
+func TestPrivateKeyInTagWithDottedNameIsFound(t *testing.T) {
 	t.Parallel()
 	c := impact.Change{Keyring: new(keyring.Snapshot)}
 	const tag = `tags: {tls.key: "-----BEGIN PRIVATE KEY-----"}, answer:`

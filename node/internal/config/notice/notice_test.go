@@ -31,7 +31,7 @@ identity_providers: [okta]
 upstreams: [{url: %s}]
 %s`
 
-func TestNotices(t *testing.T) {
+func TestNoticesFlagRiskyConfiguration(t *testing.T) {
 	t.Parallel()
 	const (
 		users   = "allow: [{authenticated: true}]\n"
@@ -44,6 +44,7 @@ func TestNotices(t *testing.T) {
 			"upstreams: [{url: 'http://127.0.0.1:1'}], assertion: {claim_headers: "
 		ssh = "'ssh://127.0.0.1:22', host_key: 'ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA'"
 	)
+
 	for name, tc := range map[string]struct {
 		route, upstream string
 		adminOnly, key  bool
@@ -105,7 +106,7 @@ func TestNotices(t *testing.T) {
 
 			got := notice.All(t.Context(), config, keyring.NewSnapshot(revision.Revision{}, contents), now)
 			if len(got) != min(len(tc.want), 1) || !strings.Contains(fmt.Sprint(got), tc.want) {
-				t.Errorf("got %q, want %q", got, tc.want)
+				t.Errorf("notices = %q, want one that contains %q (none if that is empty)", got, tc.want)
 			}
 		})
 	}

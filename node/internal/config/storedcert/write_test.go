@@ -38,7 +38,7 @@ func keyringWith(secrets ...secret) *keyring.Snapshot {
 	return keyring.NewSnapshot(store.Revision{}, contents)
 }
 
-func TestReviewWrite(t *testing.T) {
+func TestReviewWriteWarnsAboutCertificateSecretMistakes(t *testing.T) {
 	t.Parallel()
 	const global = keyring.GroupProxies
 
@@ -50,7 +50,7 @@ func TestReviewWrite(t *testing.T) {
 	other := certtest.Server("b", time.Hour, time.Hour, "b.test").WithKey()
 
 	for name, tc := range map[string]struct {
-		before  string // the value of the secret apps
+		before  string // the previous value of the secret named "apps"
 		written secret
 		want    string
 	}{
@@ -70,7 +70,7 @@ func TestReviewWrite(t *testing.T) {
 		got := finding.Texts(
 			storedcert.ReviewWrite(keyringWith(previous), v, plainSecrets{}, tc.written.group, tc.written.name))
 		if tc.want == "" && len(got) > 0 || tc.want != "" && (len(got) != 1 || !strings.Contains(got[0], tc.want)) {
-			t.Errorf("%s: warnings = %q, want %q", name, got, tc.want)
+			t.Errorf("%s: warnings = %q, want one that contains %q (none if that is empty)", name, got, tc.want)
 		}
 	}
 }

@@ -10,11 +10,12 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// The warnings themselves are tested with a leader, in node/control.
+// The warnings that this package produces need a leader, so they are tested in node/control.
 
-func TestEveryFieldOfAProviderSaysWhetherItChangesIDs(t *testing.T) {
+func TestEffectsTableCoversEveryIdentityProviderField(t *testing.T) {
 	t.Parallel()
 	count := 0
+
 	var walk func(path string, of reflect.Type)
 	walk = func(path string, of reflect.Type) {
 		if of.Kind() == reflect.Pointer {
@@ -27,6 +28,7 @@ func TestEveryFieldOfAProviderSaysWhetherItChangesIDs(t *testing.T) {
 			}
 			return
 		}
+
 		for i := range of.NumField() {
 			if field := of.Field(i); field.IsExported() {
 				name, _, _ := strings.Cut(field.Tag.Get("json"), ",")
@@ -34,13 +36,15 @@ func TestEveryFieldOfAProviderSaysWhetherItChangesIDs(t *testing.T) {
 			}
 		}
 	}
+
 	walk("", reflect.TypeFor[resource.IdentityProvider]())
 	if count != userids.Effects() {
-		t.Errorf("there are %d fields and %d rows", count, userids.Effects())
+		t.Errorf("IdentityProvider has %d fields, but the effects table has %d rows, want one row per field",
+			count, userids.Effects())
 	}
 }
 
-func TestWhomAPolicyKeepsOut(t *testing.T) {
+func TestDeniedByFindsUsersThatPolicyExcludes(t *testing.T) {
 	t.Parallel()
 	const all, eve = "(principal, action, resource) ", `User::"corp/eve"`
 	for cedar, want := range map[string]bool{
@@ -55,7 +59,7 @@ func TestWhomAPolicyKeepsOut(t *testing.T) {
 		"permit " + all + "when { !(principal == " + eve + ") };":         true,
 	} {
 		if got := userids.DeniedBy(&resource.Policy{Cedar: cedar}); slices.Contains(got, "corp/eve") != want {
-			t.Errorf("%s denies %q", cedar, got)
+			t.Errorf("DeniedBy(%s) = %q, want corp/eve included = %v", cedar, got, want)
 		}
 	}
 }

@@ -29,8 +29,8 @@ import (
 
 const id = "6f1c0e5ab2d94c7788a3f0d1e2b4c596"
 
-// testMesh has the control node ctl, and proxies that answer what the test says. A name that begins with
-// "hangs" never answers, and one with "old" lacks the service.
+// testMesh has the control node ctl and fake proxies whose responses the test sets. A proxy whose name
+// starts with "hangs" never responds, and the proxy named "old" does not implement the service.
 type testMesh struct {
 	t       *testing.T
 	view    *state.View
@@ -46,13 +46,13 @@ type proxy struct {
 	v1.UnimplementedNodeConnectionServiceServer
 	*testMesh
 	name        string
-	has         []*v1.Connection
-	gone, stuck bool // when it is told to end one
+	connections []*v1.Connection
+	gone, stuck bool // how the proxy reacts to EndNodeConnection: the connection is not found, or the call hangs
 	clean       bool
 }
 
 func (p *proxy) ListNodeConnections(context.Context, *v1.ListNodeConnectionsRequest) (*v1.ListNodeConnectionsResponse, error) {
-	return &v1.ListNodeConnectionsResponse{Connections: p.has}, nil
+	return &v1.ListNodeConnectionsResponse{Connections: p.connections}, nil
 }
 
 func (p *proxy) EndNodeConnection(ctx context.Context, r *v1.EndNodeConnectionRequest) (*v1.EndNodeConnectionResponse, error) {
@@ -121,30 +121,32 @@ func (w *testMesh) list() *v1.ListConnectionsResponse {
 	return resp
 }
 
-// relay has near relay a connection to far.
+// relay sets up one connection that the proxy near relays to the proxy far.
 func (w *testMesh) relay() {
-	w.proxies["near"].has = []*v1.Connection{{Id: id}}
-	w.proxies["far"].has = []*v1.Connection{{Id: id, FromNodeId: "near", AtServer: true, Account: "deploy"}}
+	w.proxies["near"].connections = []*v1.Connection{{Id: id}}
+	w.proxies["far"].connections = []*v1.Connection{{Id: id, FromNodeId: "near", AtServer: true, Account: "deploy"}}
 }
 
-func TestARelayedConnectionIsListedOnce(t *testing.T) {
+func TestRelayedConnectionIsListedOnce(t *testing.T) {
 	t.Parallel()
 	w := newTestMesh(t, "near", "far", "stolen")
 	w.relay()
 	if resp := w.list(); !resp.Complete || len(resp.Connections) != 1 || resp.Connections[0].Node != "far" {
-		t.Errorf("%v", resp)
+		t.Errorf("ListConnections = %v, want a complete list with one connection, on far", resp)
 	}
-	w.proxies["stolen"].has = []*v1.Connection{{Id: id, FromNodeId: "far", AtServer: true}}
+
+	w.proxies["stolen"].connections = []*v1.Connection{{Id: id, FromNodeId: "far", AtServer: true}}
 	if resp := w.list(); !slices.ContainsFunc(resp.Connections, func(c *v1.Connection) bool { return c.Node == "far" }) {
-		t.Errorf("a proxy hides the connection of another: %v", resp)
+		t.Errorf("ListConnections = %v, want far's connection listed even though another proxy claims to serve it", resp)
 	}
-	w.proxies["far"].has, w.proxies["stolen"].has = nil, nil
+
+	w.proxies["far"].connections, w.proxies["stolen"].connections = nil, nil
 	if resp := w.list(); len(resp.Connections) != 1 || resp.Connections[0].Node != "near" {
-		t.Errorf("without the second proxy: %v", resp)
+		t.Errorf("ListConnections with only the relay = %v, want one connection, on near", resp)
 	}
 }
 
-func TestProxiesWithoutAnAnswerAreNamedInTime(t *testing.T) {
+func TestListReportsUnresponsiveProxiesBeforeDeadline(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		names := []string{"old", "well"}
@@ -152,14 +154,17 @@ func TestProxiesWithoutAnAnswerAreNamedInTime(t *testing.T) {
 			names = append(names, fmt.Sprintf("hangs-%04d", i))
 		}
 		w, began := newTestMesh(t, names...), time.Now()
-		w.proxies["well"].has = []*v1.Connection{{Id: id}}
+		w.proxies["well"].connections = []*v1.Connection{{Id: id}}
+
 		time.AfterFunc(time.Second, func() {
 			w.mu.Lock()
 			defer w.mu.Unlock()
 			if w.dials != 256+2 {
-				t.Errorf("%d proxies were asked at once", w.dials)
+				t.Errorf("%d proxies were dialed in the first second, want 258: 256 concurrent calls plus the two that responded",
+					w.dials)
 			}
 		})
+
 		resp := w.list()
 		reasons := map[string]int{}
 		for _, n := range resp.Unanswered {
@@ -168,36 +173,44 @@ func TestProxiesWithoutAnAnswerAreNamedInTime(t *testing.T) {
 		if resp.Complete || len(resp.Connections) != 1 || time.Since(began) != 8*time.Second ||
 			reasons["it runs an older release: upgrade it"] != 1 || reasons["it did not respond in time"] != 3*256 ||
 			reasons["timed out before it was queried"] != 1000-3*256 {
-			t.Errorf("after %s: %v, complete: %t, %v", time.Since(began), resp.Connections, resp.Complete, reasons)
+			t.Errorf("after %s: connections = %v, complete = %t, unanswered by reason = %v; want 8s, one connection, incomplete, and 1 old, 768 timed out and 232 not queried",
+				time.Since(began), resp.Connections, resp.Complete, reasons)
 		}
 	})
 }
 
-// It uses virtual time, because a busy machine can take longer for 11,000 connections than a proxy is given.
-func TestAnswersAreLimitedText(t *testing.T) {
+// The test uses virtual time, because on a busy machine 11,000 connections can take longer than the timeout
+// for a proxy.
+func TestListSanitizesAndTruncatesProxyResponses(t *testing.T) {
 	t.Parallel()
-	synctest.Test(t, answersAreLimitedText)
+	synctest.Test(t, testListSanitizesAndTruncates)
 }
 
-func answersAreLimitedText(t *testing.T) {
+func testListSanitizesAndTruncates(t *testing.T) {
 	w := newTestMesh(t, strings.Fields("a b c d e f g h i j k")...)
-	w.proxies["a"].has = []*v1.Connection{{Id: "\x1b[2J", Email: strings.Repeat("ü", 5000), Server: "a\u202eb\n",
+	w.proxies["a"].connections = []*v1.Connection{{Id: "\x1b[2J", Email: strings.Repeat("ü", 5000), Server: "a\u202eb\n",
 		Node: "b", NodeId: "b", Region: "us", StartedAt: &timestamppb.Timestamp{Seconds: 1 << 60}}}
+
 	resp := w.list()
 	c := resp.Connections[0]
 	if _, err := protojson.Marshal(resp); err != nil || c.Id != "\uFFFD[2J" || len(c.Email) > 320 ||
 		c.Server != "a\uFFFDb\uFFFD" || c.Node+c.NodeId+c.Region != "aaeu" {
-		t.Errorf("%v: %v", c, err)
+		t.Errorf("connection = %v, marshal error = %v; want control characters replaced, the email truncated, and the node and region of the responding proxy",
+			c, err)
 	}
-	w.proxies["a"].has = slices.Repeat([]*v1.Connection{{}}, 1001)
+
+	w.proxies["a"].connections = slices.Repeat([]*v1.Connection{{}}, 1001)
 	if resp = w.list(); resp.Complete || !resp.Truncated || len(resp.Connections) != 1000 {
-		t.Errorf("of one proxy: %d, complete: %t", len(resp.Connections), resp.Complete)
+		t.Errorf("1001 connections on one proxy: %d listed, complete = %t; want 1000 and incomplete",
+			len(resp.Connections), resp.Complete)
 	}
+
 	for _, p := range w.proxies {
-		p.has = slices.Repeat([]*v1.Connection{{}}, 1000)
+		p.connections = slices.Repeat([]*v1.Connection{{}}, 1000)
 	}
 	if resp = w.list(); resp.Complete || !resp.Truncated || len(resp.Connections) != 10_000 {
-		t.Errorf("of all: %d, complete: %t", len(resp.Connections), resp.Complete)
+		t.Errorf("11,000 connections in total: %d listed, complete = %t; want 10000 and incomplete",
+			len(resp.Connections), resp.Complete)
 	}
 }
 
@@ -206,8 +219,9 @@ func TestEndConnection(t *testing.T) {
 	all := []string{"record connection.end by admin/eve: why", "near admin/eve later=true", "far admin/eve later=false",
 		"near admin/eve later=false"}
 	twin := func(near, _ *proxy) {
-		near.has = append(near.has, &v1.Connection{Id: id[:31] + "0"}, &v1.Connection{Id: id + "0"})
+		near.connections = append(near.connections, &v1.Connection{Id: id[:31] + "0"}, &v1.Connection{Id: id + "0"})
 	}
+
 	for name, tc := range map[string]struct {
 		third, id, reason string
 		change            func(near, far *proxy)
@@ -238,18 +252,19 @@ func TestEndConnection(t *testing.T) {
 				if tc.change != nil {
 					tc.change(w.proxies["near"], w.proxies["far"])
 				}
+
 				resp, err := w.mesh.EndConnection(txn.WithCaller(t.Context(), "admin/eve"),
 					&v1.EndConnectionRequest{Id: tc.id, Reason: tc.reason})
 				got := fmt.Sprint(resp.GetConfirmedBy(), len(resp.GetUnanswered()), err)
 				if !strings.Contains(got, tc.want) || !slices.Equal(w.steps, tc.steps) || fault.Is(err, fault.Unavailable) {
-					t.Errorf("%s, after %q", got, w.steps)
+					t.Errorf("EndConnection = %s after steps %q, want %q after steps %q", got, w.steps, tc.want, tc.steps)
 				}
 			})
 		})
 	}
 }
 
-func TestOnlyControlNodesAskAProxy(t *testing.T) {
+func TestOnlyControlNodesMayListOrEndProxyConnections(t *testing.T) {
 	t.Parallel()
 	w := newTestMesh(t, "proxy")
 	for _, caller := range []string{"ctl", "proxy", "revoked", "unknown"} {
@@ -258,13 +273,13 @@ func TestOnlyControlNodesAskAProxy(t *testing.T) {
 		_, ended := n.EndNodeConnection(t.Context(), &v1.EndNodeConnectionRequest{Id: id, Reason: "why"})
 		for _, err := range []error{listed, ended} {
 			if caller == "ctl" && err != nil || caller != "ctl" && !fault.Is(err, fault.Denied) {
-				t.Errorf("%s: %v", caller, err)
+				t.Errorf("caller %s: got error %v, want success only for ctl and Denied otherwise", caller, err)
 			}
 		}
 	}
 }
 
-func TestEndSaysIfAStatementMayRun(t *testing.T) {
+func TestEndConnectionReportsIfStatementMayStillRun(t *testing.T) {
 	t.Parallel()
 	for _, tc := range []struct {
 		protocol      string
@@ -274,12 +289,12 @@ func TestEndSaysIfAStatementMayRun(t *testing.T) {
 			w := newTestMesh(t, "near", "far")
 			w.relay()
 			far := w.proxies["far"]
-			far.has[0].Protocol, far.clean = tc.protocol, tc.clean
-			w.proxies["near"].clean = !tc.clean // a relay cannot know
+			far.connections[0].Protocol, far.clean = tc.protocol, tc.clean
+			w.proxies["near"].clean = !tc.clean // the relay cannot know this, so its answer must be ignored
 
 			resp, err := w.mesh.EndConnection(t.Context(), &v1.EndConnectionRequest{Id: id, Reason: "why"})
 			if err != nil || resp.StatementMayRun != tc.mayRun {
-				t.Errorf("%+v: %v, %v", tc, resp, err)
+				t.Errorf("case %+v: EndConnection = %v, %v; want StatementMayRun = %v", tc, resp, err, tc.mayRun)
 			}
 		})
 	}

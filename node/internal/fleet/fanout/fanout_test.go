@@ -49,7 +49,7 @@ func TestSilentNodesDoNotDelayOthers(t *testing.T) {
 }
 
 // This test uses a real gRPC client, so that it fails if gRPC rewords its dial errors.
-func TestExplain(t *testing.T) {
+func TestExplainClassifiesCallFailures(t *testing.T) {
 	t.Parallel()
 	ended, cancel := context.WithCancel(t.Context())
 	cancel()
@@ -72,7 +72,7 @@ func TestExplain(t *testing.T) {
 		})
 
 		if got := fanout.Explain(err); got != tc.want {
-			t.Errorf("got %+v, want %+v", got, tc.want)
+			t.Errorf("Explain = %+v, want %+v", got, tc.want)
 		}
 	}
 }

@@ -50,7 +50,7 @@ func (f *fixture) request(change func(*iapmeshv1.MembershipStatusRequest)) {
 	change(req)
 
 	if resp := f.Intercept(nil)(f.t.Context(), req, ekm); resp != nil {
-		f.t.Errorf("response = %v, want the witness to leave it to the server", resp)
+		f.t.Errorf("interceptor response = %v, want nil so that the server handles the request", resp)
 	}
 }
 
@@ -64,7 +64,7 @@ func (f *fixture) want(when string, inGossip map[string]bool, want *iapmeshv1.Re
 	}
 }
 
-func TestAnnouncedProxyIsReportedFromRemovalUntilItIsSilent(t *testing.T) {
+func TestRemovedProxyIsReportedUntilItStopsServing(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, keyring.RoleProxy)
 	f.request(serving)
@@ -96,9 +96,9 @@ func TestControlNodeRelaysConfirmationUntilItIsCommitted(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, keyring.RoleControl)
 	f.proxy.State = keyring.NodeQuarantined
-	f.request(stopped) // the proxy may be released afterwards
+	f.request(stopped) // does not count as a confirmation, because the quarantine may be lifted later
 	f.proxy.State = keyring.NodeRevoked
-	f.request(serving) // the response makes it exit
+	f.request(serving) // the response to this request makes the proxy exit
 	f.want("before the confirmation", nil, nil)
 
 	f.request(stopped)

@@ -18,7 +18,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// link is a node and its leader.
+// link simulates the report stream between a node's Reporter and the leader, and plays the leader's side.
 type link struct {
 	iapmeshv1.MeshServiceClient
 	grpc.ClientStream
@@ -27,15 +27,15 @@ type link struct {
 	down  chan *iapmeshv1.ReportResponse
 	ended chan error
 
-	mu           sync.Mutex
-	old, deaf    bool // the leader is of 0.3; it answers nothing
-	expander     report.Expander
-	whole, brief int
-	sessions     uint64
-	index        uint64
-	offset       time.Duration
-	leader       string
-	changed      chan struct{}
+	mu                sync.Mutex
+	old, unresponsive bool // old: the leader runs release 0.3; unresponsive: the leader sends no responses
+	expander          report.Expander
+	whole, brief      int
+	sessions          uint64
+	index             uint64
+	offset            time.Duration
+	leader            string
+	changed           chan struct{}
 }
 
 func connect(t *testing.T, old, control bool) *link {
@@ -44,33 +44,34 @@ func connect(t *testing.T, old, control bool) *link {
 	r := report.Reporter{
 		Control: control, Nodes: func() int { return 0 },
 		Describe: func() (r *iapmeshv1.NodeReport) {
-			l.do(func() { r = l.describe() })
+			l.withLock(func() { r = l.describe() })
 			return r
 		},
 		Changed: func() (c <-chan struct{}) {
-			l.do(func() { c = l.changed })
+			l.withLock(func() { c = l.changed })
 			return c
 		},
 		Leader: func() (id string) {
-			l.do(func() { id = l.leader })
+			l.withLock(func() { id = l.leader })
 			return id
 		},
 		Now: func() (now time.Time) {
-			l.do(func() { now = time.Now().Add(l.offset) })
+			l.withLock(func() { now = time.Now().Add(l.offset) })
 			return now
 		},
 		Answered: func(_ time.Time, _ *iapmeshv1.NodeReport, answer *iapmeshv1.ReportResponse) {
 			if answer.Pong == nil {
-				t.Error("a prompt counts as an answer")
+				t.Error("Answered was called for a prompt without a Pong, want calls only for real answers")
 			}
 		},
 	}
+
 	go func() { l.ended <- r.Run(t.Context(), l) }()
 	l.expect("at the start", 0, 1, 0)
 	return l
 }
 
-func (l *link) do(f func()) {
+func (l *link) withLock(f func()) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	f()
@@ -96,16 +97,18 @@ func (l *link) Send(req *iapmeshv1.ReportRequest) error {
 	} else {
 		l.brief++
 	}
+
 	if size := proto.Size(req); req.Report == nil && size > 40 {
-		l.t.Errorf("a brief report has %d bytes", size)
+		l.t.Errorf("a brief report has %d bytes, want at most 40", size)
 	}
 	got, err := l.expander.Expand(proto.CloneOf(req))
 	if err != nil || !proto.Equal(got, l.describe()) {
-		l.t.Errorf("the leader has %v (%v), and the node %v", got, err, l.describe())
+		l.t.Errorf("the leader expanded the report to %v (error %v), want the node's report %v", got, err, l.describe())
 	} else {
 		got.Version = "shortened by the leader"
 	}
-	if !l.deaf {
+
+	if !l.unresponsive {
 		l.down <- &iapmeshv1.ReportResponse{Pong: &iapmeshv1.Pong{LeaderId: "a"}, TakesBrief: !l.old}
 	}
 	return nil
@@ -123,38 +126,44 @@ func (l *link) Recv() (*iapmeshv1.ReportResponse, error) {
 	}
 }
 
-// expect lets time pass, and counts the reports since its last call.
+// expect lets time pass, then checks how many full and brief reports were sent since the previous call.
 func (l *link) expect(when string, after time.Duration, whole, brief int) {
 	l.t.Helper()
 	time.Sleep(after)
 	synctest.Wait()
+
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.whole != whole || l.brief != brief {
-		l.t.Errorf("%s: %d whole and %d brief reports, want %d and %d", when, l.whole, l.brief, whole, brief)
+		l.t.Errorf("%s: the node sent %d full and %d brief reports, want %d and %d", when, l.whole, l.brief, whole, brief)
 	}
 	l.whole, l.brief = 0, 0
 }
 
-func TestWhenANodeReports(t *testing.T) {
+func TestReporterSendsFullOrBriefReportsAsNeeded(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		l := connect(t, false, false)
 		l.expect("idle", time.Minute, 0, 12)
-		l.do(func() { l.sessions++ })
+
+		l.withLock(func() { l.sessions++ })
 		l.expect("after a change", time.Second, 1, 0)
-		l.do(func() {
+
+		l.withLock(func() {
 			l.index++
 			close(l.changed)
 			l.changed = make(chan struct{})
 		})
 		l.expect("after a commit", 0, 0, 1)
-		l.do(func() { l.index++ })
+
+		l.withLock(func() { l.index++ })
 		l.expect("after a commit that came with a tick", time.Second, 0, 1)
+
 		l.down <- &iapmeshv1.ReportResponse{Prompt: true}
 		l.expect("after a prompt", 0, 0, 1)
+
 		for _, step := range []time.Duration{time.Minute, -time.Hour} {
-			l.do(func() { l.offset += step })
+			l.withLock(func() { l.offset += step })
 			l.expect("after a step of the clock", time.Second, 0, 1)
 		}
 		l.expect("idle again", 4*time.Second, 0, 0)
@@ -164,7 +173,7 @@ func TestWhenANodeReports(t *testing.T) {
 	})
 }
 
-func TestAnIdleNodeNoticesThatItsLeaderIsGone(t *testing.T) {
+func TestIdleNodeDetectsLossOfLeader(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		happens func(*link)
@@ -174,26 +183,27 @@ func TestAnIdleNodeNoticesThatItsLeaderIsGone(t *testing.T) {
 		"the stream ends": {func(l *link) { close(l.down) }, 0, func(err error) bool { return errors.Is(err, io.EOF) }},
 		"another one leads": {func(l *link) { l.leader = "b" }, report.LookEvery,
 			func(err error) bool { return fault.Is(err, fault.Unavailable) }},
-		"no answer": {func(l *link) { l.deaf = true }, report.IdleEvery + report.AnswerWithin,
+		"no answer": {func(l *link) { l.unresponsive = true }, report.IdleEvery + report.AnswerWithin,
 			func(err error) bool { return errors.Is(err, context.Canceled) }},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
 				l, began := connect(t, false, false), time.Now()
-				l.do(func() { tc.happens(l) })
+				l.withLock(func() { tc.happens(l) })
 				if err := <-l.ended; !tc.is(err) || time.Since(began) != tc.after {
-					t.Errorf("after %v: %v", time.Since(began), err)
+					t.Errorf("Run returned after %v with error %v, want this case's error after %v",
+						time.Since(began), err, tc.after)
 				}
 			})
 		})
 	}
 }
 
-func TestABriefReportNeedsAWholeOneBeforeIt(t *testing.T) {
+func TestExpandRejectsBriefReportWithoutPriorFullReport(t *testing.T) {
 	t.Parallel()
 	var e report.Expander
 	if _, err := e.Expand(&iapmeshv1.ReportRequest{Brief: &iapmeshv1.BriefReport{}}); !fault.Is(err, fault.Invalid) {
-		t.Errorf("got %v", err)
+		t.Errorf("Expand of a brief report before any full report: got error %v, want Invalid", err)
 	}
 }

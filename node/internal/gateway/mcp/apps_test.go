@@ -16,7 +16,7 @@ const appTools = `{"id":"q","result":{"nextCursor":"2","tools":[` +
 	`{"name":"both","_meta":{"ui":{"resourceUri":"ui://b"},"ui/resourceUri":"ui://a"}},` +
 	`{"name":"longer","_meta":{"ui":{"resourceUri":"ui://a/b"}}},{"name":"text","description":"ui://a"},7]}}`
 
-// beginLookup returns a lookup for the page ui://a whose first request has the id q.
+// beginLookup returns a lookup of the tools for the page ui://a. Its first request has the ID q.
 func beginLookup(t *testing.T) (*mcp.ToolLookup, *http.Request) {
 	read := request("POST", message("resources/read", `{"uri":"ui://a","_meta":{"k":1}}`),
 		"Mcp-Method: resources/read", "Mcp-Name: ui://a")
@@ -30,7 +30,7 @@ func beginLookup(t *testing.T) (*mcp.ToolLookup, *http.Request) {
 	return lookup, read
 }
 
-func TestToolLookup(t *testing.T) {
+func TestToolLookupFindsToolsOfPageAndPaginates(t *testing.T) {
 	t.Parallel()
 	other := strings.NewReplacer(`"q"`, `"other"`, "nested", "wrong").Replace(appTools)
 	for contentType, body := range map[string]string{
@@ -41,14 +41,15 @@ func TestToolLookup(t *testing.T) {
 		lookup, read := beginLookup(t)
 		tools, more, err := lookup.ReadList(http.Header{"Content-Type": {contentType}}, []byte(body))
 		if !slices.Equal(tools, []string{"nested", "flat"}) || !more || err != nil {
-			t.Errorf("%s: %q, more: %t, %v", contentType, tools, more, err)
+			t.Errorf("%s: ReadList = %q, more = %t, error %v; want [nested flat] and more pages",
+				contentType, tools, more, err)
 		}
 
 		second := lookup.Request(t.Context(), read, "r")
 		sent, _ := io.ReadAll(second.Body)
 		const want = `{"jsonrpc":"2.0","id":"r","method":"tools/list","params":{"_meta":{"k":1},"cursor":"2"}}`
 		if string(sent) != want || second.Header.Get("Mcp-Method") != "tools/list" || second.Header["Mcp-Name"] != nil {
-			t.Errorf("the second request: %s, %v", sent, second.Header)
+			t.Errorf("second request: body %s, headers %v; want tools/list with cursor 2 and no Mcp-Name", sent, second.Header)
 		}
 	}
 }
@@ -61,7 +62,7 @@ func FuzzToolLookup(f *testing.F) {
 			lookup, _ := beginLookup(t)
 			tools, _, _ := lookup.ReadList(http.Header{"Content-Type": {contentType}}, []byte(body))
 			if slices.ContainsFunc(tools, func(name string) bool { return !target.IsToolName(name) }) {
-				t.Fatalf("%q has the tools %q", body, tools)
+				t.Fatalf("ReadList(%q) = %q, want only valid tool names", body, tools)
 			}
 		}
 	})

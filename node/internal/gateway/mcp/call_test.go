@@ -19,7 +19,7 @@ func message(method, params string) string {
 	return `{"jsonrpc":"2.0","id":7,"method":"` + method + `","params":` + params + `}`
 }
 
-// accepted has messages and their tools.
+// accepted maps valid messages to the tool name that Parse must return for them.
 func accepted() map[string]string {
 	return map[string]string{
 		message("tools/call", `{"name":"search","arguments":{"name":"a\"}","Name":[1,{}]}}`): "search",
@@ -56,9 +56,11 @@ func refused() []string {
 		`{"jsonrpc":"2.0","id":1,"result":{},"params":{"name":"drop"}}`, `{"jsonrpc":"2.0","id":1,"method":7}`,
 		message("subscriptions/listen", `{"notifications":{"resource_subscriptions":["a"]}}`),
 	}
+
 	for _, method := range []string{"", "Tools/Call", "tools/LIST", "tools/call ", `tools/call\u0000`, "toolſ/call"} {
 		out = append(out, message(method, `{"name":"search"}`))
 	}
+
 	many := ""
 	for i := range 64 {
 		many += fmt.Sprintf(`"k%d":0,`, i)
@@ -78,18 +80,19 @@ func TestParse(t *testing.T) {
 	t.Parallel()
 	for body, tool := range accepted() {
 		if c, err := mcp.Parse([]byte(body)); err != nil || c.Tool != tool {
-			t.Errorf("%s: tool %q, %v; want %q", body, c.Tool, err, tool)
+			t.Errorf("Parse(%s) = tool %q, error %v; want tool %q", body, c.Tool, err, tool)
 		}
 	}
+
 	for _, body := range refused() {
 		if c, err := mcp.Parse([]byte(body)); err == nil {
-			t.Errorf("%s: accepted, with tool %q", body, c.Tool)
+			t.Errorf("Parse(%s) succeeded with tool %q, want an error", body, c.Tool)
 		}
 	}
 }
 
-// reading is what a server takes from a message.
-type reading struct {
+// decodedCall is the method and parameters that an MCP server would extract from a message.
+type decodedCall struct {
 	Method string
 	Params struct {
 		Name      any
@@ -97,13 +100,13 @@ type reading struct {
 	}
 }
 
-// A decoder returns how a server reads a message.
-type decoder func(body []byte) (reading, error)
+// A decoder simulates how one kind of MCP server decodes a message.
+type decoder func(body []byte) (decodedCall, error)
 
-// byStruct ignores letter case, and takes the last of repeated keys.
-func byStruct(body []byte) (r reading, _ error) { return r, decode(body, &r) }
+// byStruct decodes into a Go struct, which ignores the case of keys and uses the last of repeated keys.
+func byStruct(body []byte) (r decodedCall, _ error) { return r, decode(body, &r) }
 
-func byMap(body []byte) (r reading, _ error) {
+func byMap(body []byte) (r decodedCall, _ error) {
 	var m map[string]any
 	err := decode(body, &m)
 	params, _ := m["params"].(map[string]any)
@@ -112,14 +115,15 @@ func byMap(body []byte) (r reading, _ error) {
 	return r, err
 }
 
-// decode keeps numbers as text: not all of them fit a float.
+// decode keeps numbers as text, because not all of them fit in a float64.
 func decode(body []byte, into any) error {
 	d := json.NewDecoder(strings.NewReader(string(body)))
 	d.UseNumber()
 	return d.Decode(into)
 }
 
-// The script answers each line. Names go through encodeURIComponent, which refuses half a surrogate pair.
+// nodeScript prints one result per input line. It passes names through encodeURIComponent, which rejects an
+// unpaired surrogate.
 const nodeScript = `
 require("readline").createInterface({input: process.stdin}).on("line", line => {
 	const [body, args] = line.split(" ").map(s => Buffer.from(s, "base64").toString())
@@ -131,12 +135,13 @@ require("readline").createInterface({input: process.stdin}).on("line", line => {
 	} catch (e) { console.log(JSON.stringify(e.message)) }
 })`
 
-// startNode returns a function that has JSON.parse read a message, and compare its arguments. It is nil
-// without Node.js.
-func startNode(t testing.TB) func(body, arguments []byte) (reading, error) {
+// startNode starts Node.js, and returns a function that decodes a message with JSON.parse and compares its
+// arguments. It returns nil if Node.js is not installed.
+func startNode(t testing.TB) func(body, arguments []byte) (decodedCall, error) {
 	if _, err := exec.LookPath("node"); err != nil {
 		return nil
 	}
+
 	cmd := exec.Command("node", "-e", nodeScript)
 	in, _ := cmd.StdinPipe()
 	out, _ := cmd.StdoutPipe()
@@ -147,8 +152,9 @@ func startNode(t testing.TB) func(body, arguments []byte) (reading, error) {
 		in.Close()
 		_ = cmd.Wait()
 	})
+
 	lines := bufio.NewReader(out)
-	return func(body, arguments []byte) (r reading, _ error) {
+	return func(body, arguments []byte) (r decodedCall, _ error) {
 		fmt.Fprintln(in, base64.StdEncoding.EncodeToString(body), base64.StdEncoding.EncodeToString(arguments))
 		line, _ := lines.ReadBytes('\n')
 		if err := json.Unmarshal(line, &r); err != nil {
@@ -158,32 +164,37 @@ func startNode(t testing.TB) func(body, arguments []byte) (reading, error) {
 	}
 }
 
-// agree fails if a server reads an accepted message otherwise than Parse. It reports whether it was accepted.
-func agree(t *testing.T, body []byte, node func(body, arguments []byte) (reading, error)) bool {
+// checkDecodersAgree fails the test if any decoder reads an accepted message differently from Parse. It
+// reports whether Parse accepted the message.
+func checkDecodersAgree(t *testing.T, body []byte, node func(body, arguments []byte) (decodedCall, error)) bool {
 	c, refusal := mcp.Parse(body)
 	if refusal != nil {
 		if answer := c.Answer(refusal.Code, "bad_call", refusal.Text, "id"); !json.Valid(answer) {
-			t.Fatalf("%q is answered with %q", body, answer)
+			t.Fatalf("the refusal of %q is %q, want valid JSON", body, answer)
 		}
 		return false
 	}
+
 	var arguments any
 	if !json.Valid(body) || c.Arguments != nil && decode(c.Arguments, &arguments) != nil {
-		t.Fatalf("%q has the arguments %q", body, c.Arguments)
+		t.Fatalf("Parse accepted %q with the arguments %q, want both to be valid JSON", body, c.Arguments)
 	}
+
 	decoders := map[string]decoder{"a struct": byStruct, "a map": byMap}
 	if node != nil {
-		decoders["Node.js"] = func(body []byte) (reading, error) {
+		decoders["Node.js"] = func(body []byte) (decodedCall, error) {
 			r, err := node(body, c.Arguments)
-			r.Params.Arguments = arguments // it has compared them
+			r.Params.Arguments = arguments // the script has already compared the arguments
 			return r, err
 		}
 	}
+
 	for name, read := range decoders {
 		r, err := read(body)
 		if err != nil || r.Method != c.Method || r.Method == "tools/call" &&
 			(c.Tool == "" || r.Params.Name != c.Tool || !reflect.DeepEqual(r.Params.Arguments, arguments)) {
-			t.Fatalf("%q is %s of %q with %s, but for %s it is %+v, %v", body, c.Method, c.Tool, c.Arguments, name, r, err)
+			t.Fatalf("%q: Parse reads method %s, tool %q and arguments %s, but %s reads %+v (error %v); want the same",
+				body, c.Method, c.Tool, c.Arguments, name, r, err)
 		}
 	}
 	return true
@@ -197,28 +208,30 @@ func FuzzParse(f *testing.F) {
 		f.Add([]byte(body))
 	}
 	node := startNode(f)
-	f.Fuzz(func(t *testing.T, body []byte) { agree(t, body, node) })
+	f.Fuzz(func(t *testing.T, body []byte) { checkDecodersAgree(t, body, node) })
 }
 
-// A fuzzer that changes bytes seldom makes a second key. This test inserts whole pieces.
-func TestServersReadChangedCallsAlike(t *testing.T) {
+// A fuzzer that mutates bytes rarely produces a duplicate key, so this test inserts whole JSON fragments.
+func TestDecodersAgreeWithParseOnMutatedCalls(t *testing.T) {
 	t.Parallel()
 	node, r := startNode(t), rand.New(rand.NewPCG(1, 2))
 	pieces := []string{`"name":"drop",`, `"Name":"drop",`, `"n\u0061me":"drop",`, `,"name":"drop"`, `,"NAME":"drop"`,
 		`,"Method":"ping"`, `,"method":"ping"`, `,"paramſ":{"name":"drop"}`, `,"params":{"name":"drop"}`,
 		`,"argumentſ":1`, `,"Arguments":{}`, `"x":{},`, `\`, `\\`, `\"`, `"`, `\ud800`, `\u0000`, "\xff", " ", "\n", "}", "{"}
 	call := []byte(message("tools/call", `{"name":"search","arguments":{"a":["b\\",1e999]},"_meta":{}}`))
+
 	passed := 0
 	for range 10000 {
 		body := slices.Clone(call)
 		for range 1 + r.IntN(2) {
 			body = slices.Insert(body, r.IntN(len(body)+1), []byte(pieces[r.IntN(len(pieces))])...)
 		}
-		if agree(t, body, node) {
+		if checkDecodersAgree(t, body, node) {
 			passed++
 		}
 	}
+
 	if passed < 200 {
-		t.Errorf("only %d calls were accepted and compared", passed)
+		t.Errorf("%d mutated calls were accepted and compared, want at least 200", passed)
 	}
 }

@@ -19,7 +19,8 @@ const (
 	stream = "text/event-stream; charset=utf-8"
 )
 
-// filtered returns what the client gets of an answer to a request.
+// filtered runs a response to the request r through Filter, which hides the tool "drop", and returns what
+// the client receives.
 func filtered(r *http.Request, contentType string, body io.Reader, headers ...string) (string, error) {
 	c, refusal := mcp.Read(r, mcp.MaxBody, unlimited)
 	if refusal != nil {
@@ -36,7 +37,7 @@ func filtered(r *http.Request, contentType string, body io.Reader, headers ...st
 
 func list() *http.Request { return request("POST", message("tools/list", "{}")) }
 
-func TestWhichAnswersAreFiltered(t *testing.T) {
+func TestFilterAppliesToListsResumptionsAndSessions(t *testing.T) {
 	t.Parallel()
 	ping := message("ping", "{}")
 	for r, want := range map[*http.Request]string{
@@ -47,7 +48,7 @@ func TestWhichAnswersAreFiltered(t *testing.T) {
 		request("POST", ping):                      fullList,
 	} {
 		if got, err := filtered(r, "application/json", strings.NewReader(fullList)); got != want || err != nil {
-			t.Errorf("%s %v: %s, %v", r.Method, r.Header, got, err)
+			t.Errorf("%s with headers %v: response = %s, %v; want %s", r.Method, r.Header, got, err, want)
 		}
 	}
 }
@@ -66,13 +67,13 @@ func TestFilterEvents(t *testing.T) {
 	} {
 		for _, body := range []io.Reader{strings.NewReader(in), iotest.OneByteReader(strings.NewReader(in))} {
 			if got, err := filtered(list(), stream, body); got != want || err != nil {
-				t.Errorf("%q became %q, %v; want %q", in, got, err, want)
+				t.Errorf("filtering %q = %q, %v; want %q", in, got, err, want)
 			}
 		}
 	}
 }
 
-func TestAnEventDoesNotWaitForTheNext(t *testing.T) {
+func TestFilterForwardsEventWithoutWaitingForNext(t *testing.T) {
 	t.Parallel()
 	for _, sent := range []string{": a\n", "data: a\r\r", "data: a\r\n\r\n"} {
 		c, _ := mcp.Read(list(), mcp.MaxBody, unlimited)
@@ -81,28 +82,31 @@ func TestAnEventDoesNotWaitForTheNext(t *testing.T) {
 			Body: io.NopCloser(io.MultiReader(strings.NewReader(sent), more))}
 		_ = c.Filter(res, nil, unlimited)
 		if n, err := res.Body.Read(make([]byte, 100)); n == 0 || err != nil || more.n > 0 {
-			t.Errorf("%q: %d bytes after %d more, %v", sent, n, more.n, err)
+			t.Errorf("event %q: Read returned %d bytes after reading %d further bytes (error %v), want data without reading ahead",
+				sent, n, more.n, err)
 		}
 	}
 }
 
 func TestFilterFailsClosed(t *testing.T) {
 	t.Parallel()
-	passes := func(what, contentType string, body io.Reader, headers ...string) {
+	wantRejected := func(what, contentType string, body io.Reader, headers ...string) {
 		if got, err := filtered(list(), contentType, body, headers...); err == nil || got != "" {
-			t.Errorf("%.60s as %s: %.60q, %v", what, contentType, got, err)
+			t.Errorf("filtering %.60s as %s = %.60q, %v; want an error and no output", what, contentType, got, err)
 		}
 	}
+
 	for _, body := range []string{"[" + fullList + "]", fullList + fullList, fullList[:len(fullList)-1]} {
-		passes(body, "application/json", strings.NewReader(body))
-		passes(body, "text/plain", strings.NewReader("data: "+body+"\n\n"))
-		passes(body, stream, strings.NewReader("data: "+body+"\n\n"))
+		wantRejected(body, "application/json", strings.NewReader(body))
+		wantRejected(body, "text/plain", strings.NewReader("data: "+body+"\n\n"))
+		wantRejected(body, stream, strings.NewReader("data: "+body+"\n\n"))
 	}
-	passes("compressed", "application/json", strings.NewReader("\x1f\x8b"), "Content-Encoding: gzip")
-	passes("endless", "application/json", &endless{})
-	passes("endless", stream, &endless{})
-	passes("many lines", stream, strings.NewReader(strings.Repeat("data:"+strings.Repeat(" ", 1<<16)+"\n", 257)))
-	passes("cut", stream, io.MultiReader(strings.NewReader("data: "+fullList), iotest.ErrReader(io.ErrClosedPipe)))
+
+	wantRejected("compressed", "application/json", strings.NewReader("\x1f\x8b"), "Content-Encoding: gzip")
+	wantRejected("endless", "application/json", &endless{})
+	wantRejected("endless", stream, &endless{})
+	wantRejected("many lines", stream, strings.NewReader(strings.Repeat("data:"+strings.Repeat(" ", 1<<16)+"\n", 257)))
+	wantRejected("cut", stream, io.MultiReader(strings.NewReader("data: "+fullList), iotest.ErrReader(io.ErrClosedPipe)))
 }
 
 func FuzzFilter(f *testing.F) {
@@ -112,8 +116,9 @@ func FuzzFilter(f *testing.F) {
 	f.Fuzz(func(t *testing.T, body string) {
 		got, err := filtered(list(), "application/json", strings.NewReader(body))
 		if err == nil && json.Valid([]byte(body)) && !json.Valid([]byte(got)) {
-			t.Fatalf("%q became %q", body, got)
+			t.Fatalf("filtering %q = %q, want valid JSON to stay valid", body, got)
 		}
+
 		events, _ := filtered(list(), stream, strings.NewReader("data:"+body+"\n\n"))
 		for _, message := range append(strings.Split(strings.ReplaceAll(events, "data: ", ""), "\n\n"), got) {
 			var m struct {
@@ -122,7 +127,7 @@ func FuzzFilter(f *testing.F) {
 			_ = json.Unmarshal([]byte(message), &m)
 			for _, tool := range m.Result.Tools {
 				if tool.Name == "drop" {
-					t.Fatalf("%q became %q", body, message)
+					t.Fatalf("filtering %q = %q, want the tool drop removed", body, message)
 				}
 			}
 		}

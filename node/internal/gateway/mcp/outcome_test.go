@@ -10,19 +10,20 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/gateway/mcp"
 )
 
-// watched returns the failure in the answer to a call, which must pass unchanged.
-func watched(t *testing.T, contentType, body string) string {
+// watchedFailure returns the failure that Watch finds in the response to a call. It also checks that the
+// response passes through unchanged.
+func watchedFailure(t *testing.T, contentType, body string) string {
 	c, _ := mcp.Parse([]byte(message("tools/call", `{"name":"search"}`)))
 	res := &http.Response{StatusCode: http.StatusOK, Header: http.Header{"Content-Type": {contentType}},
 		Body: io.NopCloser(iotest.OneByteReader(strings.NewReader(body)))}
 	o := c.Watch(res)
 	if got, err := io.ReadAll(res.Body); string(got) != body || err != nil {
-		t.Errorf("%q became %q, %v", body, got, err)
+		t.Errorf("Watch changed the body %q to %q (error %v), want it unchanged", body, got, err)
 	}
 	return o.Failure()
 }
 
-func TestOutcome(t *testing.T) {
+func TestWatchDetectsToolAndJSONRPCErrors(t *testing.T) {
 	t.Parallel()
 	const tool, rpc = "the tool has reported an error", "the MCP server has answered with a JSON-RPC error"
 	for body, want := range map[string]string{
@@ -34,8 +35,8 @@ func TestOutcome(t *testing.T) {
 		`{"method":"notifications/x","params":{"isError":true}}`:             "",
 	} {
 		events := ": {\"\r\nid: [\ndata: {\"method\":\"x\"}\n\ndata:" + strings.Replace(body, "{", "{\ndata: ", 1) + "\n\n"
-		if a, b := watched(t, "application/json", body), watched(t, stream, events); a != want || b != want {
-			t.Errorf("%s: %q, and in a stream %q; want %q", body, a, b, want)
+		if a, b := watchedFailure(t, "application/json", body), watchedFailure(t, stream, events); a != want || b != want {
+			t.Errorf("failure for %s = %q as JSON and %q as an event stream, want %q", body, a, b, want)
 		}
 	}
 }
@@ -43,14 +44,14 @@ func TestOutcome(t *testing.T) {
 func FuzzOutcome(f *testing.F) {
 	f.Add(`data: {"result":{"isError":true}}`)
 	f.Fuzz(func(t *testing.T, body string) {
-		if watched(t, stream, body)+watched(t, "application/json", body) != "" && !strings.Contains(body, "{") &&
+		if watchedFailure(t, stream, body)+watchedFailure(t, "application/json", body) != "" && !strings.Contains(body, "{") &&
 			!strings.Contains(body, "[") {
-			t.Errorf("%q is a failure", body)
+			t.Errorf("Watch reports a failure for %q, which contains no JSON object or array", body)
 		}
 	})
 }
 
-func TestObject(t *testing.T) {
+func TestObjectNamesPromptOrResourceWithoutSecrets(t *testing.T) {
 	t.Parallel()
 	for body, want := range map[string]string{
 		message("prompts/get", `{"name":"review"}`):                            "prompt review",
@@ -62,7 +63,7 @@ func TestObject(t *testing.T) {
 	} {
 		c, _ := mcp.Parse([]byte(body))
 		if key, name := c.Object(); key+" "+name != want {
-			t.Errorf("%s: %s %s, want %s", body, key, name, want)
+			t.Errorf("Object of %s = %s %s, want %s", body, key, name, want)
 		}
 	}
 }
@@ -88,7 +89,7 @@ func TestResumable(t *testing.T) {
 		o := c.Watch(res)
 		_, _ = io.ReadAll(res.Body)
 		if o.Resumable() != tc.want {
-			t.Errorf("revision %q, %q: resumable: %t", tc.revision, tc.events, !tc.want)
+			t.Errorf("protocol revision %q, events %q: Resumable = %t, want %t", tc.revision, tc.events, !tc.want, tc.want)
 		}
 	}
 }

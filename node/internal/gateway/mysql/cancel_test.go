@@ -17,58 +17,61 @@ import (
 
 const ping = "\x01\x00\x00\x00\x0e"
 
-// twoServers both have a connection with the id 4711. The one of loggedIn is on a.
+// twoServers returns two servers that both have a connection with the ID 4711. The connection that loggedIn
+// creates is on server a.
 func twoServers() (a, b *fakeServer) {
 	return &fakeServer{name: "a", port: clientPort}, &fakeServer{name: "b", port: clientPort}
 }
 
-// running is a connection to the server a with a statement under way. Its next logins reach these servers.
-func running(t *testing.T, servers ...*fakeServer) *link {
-	l := loggedIn(t, classic, func(l *link) { l.stream.Dial = balancer(servers...) })
+// withRunningQuery returns a connection to server a with a statement in progress. Further logins by the
+// gateway reach the given servers in turn.
+func withRunningQuery(t *testing.T, servers ...*fakeServer) *proxiedConn {
+	l := loggedIn(t, classic, func(l *proxiedConn) { l.stream.Dial = balancer(servers...) })
 	l.user.sends(query("SELECT SLEEP(100)"))
-	l.server.takes()
+	l.server.received()
 	return l
 }
 
-// another is the next connection of the same user at the same proxy, to a server.
-func (l *link) another(server string, options ...func(*link)) *link {
-	return loggedIn(l.t, classic, append([]func(*link){func(other *link) {
+// anotherConn opens another connection of the same user, through the same proxy, to the named server.
+func (l *proxiedConn) anotherConn(server string, options ...func(*proxiedConn)) *proxiedConn {
+	return loggedIn(l.t, classic, append([]func(*proxiedConn){func(other *proxiedConn) {
 		other.gateway, other.serverName, other.id = l.gateway, server, 5000
 		other.stream.RequestID = l.stream.RequestID + "-" + server
 	}}, options...)...)
 }
 
-// kills sends a KILL that the gateway must deliver by itself, and returns the number of the error, or 0.
-func (l *link) kills(command string) uint16 {
+// sendKill sends a KILL that the gateway must deliver itself. It returns the MySQL error number, or 0 for
+// success.
+func (l *proxiedConn) sendKill(command string) uint16 {
 	l.t.Helper()
 	l.user.sends(command)
 	elapse(10 * time.Second)
-	switch got := l.server.takes(); got {
+	switch got := l.server.received(); got {
 	case ping:
 		l.server.sends(packets(1, ok))
 	case "":
 	default:
-		l.t.Fatalf("the sender's own server gets %q", got)
+		l.t.Fatalf("the sender's own server received %q, want at most a ping", got)
 	}
 
-	answer := l.user.takes()
+	answer := l.user.received()
 	if answer == packets(1, ok) {
 		return 0
 	}
 	return mysqlwire.ParseError([]byte(answer[mysqlwire.HeaderSize:])).Number
 }
 
-func (l *link) hasOutcome(want ...string) {
+func (l *proxiedConn) wantKillOutcome(want ...string) {
 	l.t.Helper()
 	if got := l.recorded("cancel not_cancelled", "event", "process"); !slices.Equal(got, want) {
-		l.t.Errorf("the outcome is %q, want %q", got, want)
+		l.t.Errorf("recorded KILL outcome = %q, want %q", got, want)
 	}
 }
 
-func hasKills(t *testing.T, f *fakeServer, want ...string) {
+func wantKills(t *testing.T, f *fakeServer, want ...string) {
 	t.Helper()
 	if got := f.seen("KILL"); !slices.Equal(got, want) {
-		t.Errorf("the server %s has got %q, want %q", f.name, got, want)
+		t.Errorf("server %s received the KILL statements %q, want %q", f.name, got, want)
 	}
 }
 
@@ -84,13 +87,13 @@ func TestKillReachesTheRightServer(t *testing.T) {
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			a, b := twoServers()
-			sender := running(t, b, b, a).another("b")
-			if number := sender.kills(command); number != 0 {
-				t.Errorf("%q: error %d", command, number)
+			sender := withRunningQuery(t, b, b, a).anotherConn("b")
+			if number := sender.sendKill(command); number != 0 {
+				t.Errorf("%q failed with MySQL error %d, want success", command, number)
 			}
-			hasKills(t, a, want)
-			hasKills(t, b)
-			sender.hasOutcome("cancel|4711")
+			wantKills(t, a, want)
+			wantKills(t, b)
+			sender.wantKillOutcome("cancel|4711")
 		})
 	}
 }
@@ -98,21 +101,21 @@ func TestKillReachesTheRightServer(t *testing.T) {
 func TestKillUsesTheSendersConnectionToTheSameServer(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		a, _ := twoServers()
-		sender := running(t, a).another("a")
+		sender := withRunningQuery(t, a).anotherConn("a")
 		sender.user.sends(query("KILL QUERY 4711"))
-		if got := sender.server.takes(); !strings.Contains(got, "WHERE id = 4711") || strings.Contains(got, "KILL") {
-			t.Fatalf("the server first gets %q", got)
+		if got := sender.server.received(); !strings.Contains(got, "WHERE id = 4711") || strings.Contains(got, "KILL") {
+			t.Fatalf("the server first received %q, want the identity query for connection 4711", got)
 		}
 
 		sender.server.sends(identityRow(true, "5000", "a", clientPort))
-		if got := sender.server.takes(); got != query("KILL QUERY 4711") {
-			t.Fatalf("the server then gets %q", got)
+		if got := sender.server.received(); got != query("KILL QUERY 4711") {
+			t.Fatalf("after the identity query, the server received %q, want KILL QUERY 4711", got)
 		}
 		sender.server.sends(packets(1, ok))
-		if got := sender.user.takes(); got != packets(1, ok) || len(a.seen("")) > 0 {
-			t.Errorf("the user gets %q, after the logins %q", got, a.seen(""))
+		if got := sender.user.received(); got != packets(1, ok) || len(a.seen("")) > 0 {
+			t.Errorf("the user received %q and the gateway made the logins %q, want OK and no extra login", got, a.seen(""))
 		}
-		sender.hasOutcome("cancel|4711")
+		sender.wantKillOutcome("cancel|4711")
 	})
 }
 
@@ -129,13 +132,14 @@ func TestUndeliveredKillIsAnError(t *testing.T) {
 		"the server has no room for more": {&fakeServer{refusal: failure(1040, "Too many")}, 1105, 0},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			sender := running(t, tc.reached).another("b")
-			number, logins := sender.kills(query("KILL QUERY 4711")), len(tc.reached.seen("login"))
+			sender := withRunningQuery(t, tc.reached).anotherConn("b")
+			number, logins := sender.sendKill(query("KILL QUERY 4711")), len(tc.reached.seen("login"))
 			if number != tc.number || logins != tc.logins {
-				t.Errorf("%s: error %d after %d logins", name, number, logins)
+				t.Errorf("%s: got MySQL error %d after %d logins, want error %d after %d logins",
+					name, number, logins, tc.number, tc.logins)
 			}
-			hasKills(t, tc.reached)
-			sender.hasOutcome("not_cancelled|4711")
+			wantKills(t, tc.reached)
+			sender.wantKillOutcome("not_cancelled|4711")
 		})
 	}
 }
@@ -143,39 +147,40 @@ func TestUndeliveredKillIsAnError(t *testing.T) {
 func TestKillChoosesAmongEqualIDs(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
-		twin   func(*link)
+		twin   func(*proxiedConn)
 		idle   bool
 		number uint16
 	}{
-		"of a colleague":      {twin: func(l *link) { l.stream.Subject = "dev/bob" }},
-		"of another program":  {twin: func(l *link) { l.pid = "2" }},
-		"idle":                {twin: func(*link) {}, idle: true},
-		"no way to tell them": {twin: func(*link) {}, number: 1105},
+		"of a colleague":      {twin: func(l *proxiedConn) { l.stream.Subject = "dev/bob" }},
+		"of another program":  {twin: func(l *proxiedConn) { l.pid = "2" }},
+		"idle":                {twin: func(*proxiedConn) {}, idle: true},
+		"no way to tell them": {twin: func(*proxiedConn) {}, number: 1105},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			a, b := twoServers()
-			target := running(t, a)
-			twin := target.another("b", tc.twin, func(l *link) { l.id, l.stream.Dial = 4711, b.dial })
+			target := withRunningQuery(t, a)
+			twin := target.anotherConn("b", tc.twin, func(l *proxiedConn) { l.id, l.stream.Dial = 4711, b.dial })
 			if !tc.idle {
 				twin.user.sends(query("UPDATE"))
 			}
 
-			number := target.another("c").kills(query("KILL QUERY 4711"))
+			number := target.anotherConn("c").sendKill(query("KILL QUERY 4711"))
 			if number != tc.number || (len(a.seen("KILL")) == 1) != (number == 0) {
-				t.Errorf("%s: error %d, and the server has got %q", name, number, a.seen("KILL"))
+				t.Errorf("%s: got MySQL error %d, want %d; server a received %q, want one KILL only on success",
+					name, number, tc.number, a.seen("KILL"))
 			}
-			hasKills(t, b)
+			wantKills(t, b)
 		})
 	}
 }
 
 func TestKillOfAClosedConnectionSparesOtherServers(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
-		target := running(t, &fakeServer{name: "a"})
+		target := withRunningQuery(t, &fakeServer{name: "a"})
 		target.user.conn.Close()
 		<-target.served
-		if number := target.another("b").kills(query("KILL 4711")); number != 1094 {
-			t.Errorf("error %d", number)
+		if number := target.anotherConn("b").sendKill(query("KILL 4711")); number != 1094 {
+			t.Errorf("KILL of a closed connection: got MySQL error %d, want 1094", number)
 		}
 	})
 }
@@ -183,9 +188,9 @@ func TestKillOfAClosedConnectionSparesOtherServers(t *testing.T) {
 func TestKillOfAnUnknownIDGoesToTheSendersServer(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		l := loggedIn(t, classic)
-		l.passes(query("KILL 12"), ok)
-		l.passes(packets(0, "\x0c\x0d\x00\x00\x00"), failure(1094, "Unknown thread id"))
-		l.hasOutcome("cancel|12", "not_cancelled|13")
+		l.wantForwarded(query("KILL 12"), ok)
+		l.wantForwarded(packets(0, "\x0c\x0d\x00\x00\x00"), failure(1094, "Unknown thread id"))
+		l.wantKillOutcome("cancel|12", "not_cancelled|13")
 	})
 }
 
@@ -193,39 +198,39 @@ func TestKillAtAnotherProxy(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		a, b := twoServers()
-		target := running(t, b, a)
+		target := withRunningQuery(t, b, a)
 		second := &mysql.Gateway{
 			AskOthers: func(ctx context.Context, route, _ string, request []byte) (map[string][]byte, bool) {
 				reply, err := target.gateway.ServePeer(ctx, route, request)
 				return map[string][]byte{"first": reply}, err == nil
 			}}
 
-		sender := target.another("b", func(l *link) { l.gateway = second })
-		if number := sender.kills(query("KILL QUERY 4711")); number != 0 {
-			t.Errorf("error %d", number)
+		sender := target.anotherConn("b", func(l *proxiedConn) { l.gateway = second })
+		if number := sender.sendKill(query("KILL QUERY 4711")); number != 0 {
+			t.Errorf("KILL through another proxy failed with MySQL error %d, want success", number)
 		}
-		hasKills(t, a, "KILL QUERY 4711")
-		hasKills(t, b)
+		wantKills(t, a, "KILL QUERY 4711")
+		wantKills(t, b)
 	})
 }
 
-func TestKillWhileAProxyIsSilent(t *testing.T) {
+func TestKillOfUnknownIDWhileAnotherProxyIsUnreachable(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
-		l := loggedIn(t, classic, func(l *link) {
+		l := loggedIn(t, classic, func(l *proxiedConn) {
 			l.gateway.AskOthers = func(context.Context, string, string, []byte) (map[string][]byte, bool) {
 				return nil, false
 			}
 		})
-		l.passes(query("KILL QUERY 12"), ok)
+		l.wantForwarded(query("KILL QUERY 12"), ok)
 
-		l.another("b")
-		if number := l.kills(query("KILL QUERY 12")); number != 1105 {
-			t.Errorf("with two servers, the error is %d", number)
+		l.anotherConn("b")
+		if number := l.sendKill(query("KILL QUERY 12")); number != 1105 {
+			t.Errorf("KILL with connections to two servers: got MySQL error %d, want 1105", number)
 		}
 
-		l.passes(query("show processlist"), ok)
-		l.passes(query("KILL 12"), ok)
-		l.passes(query("KILL 13"), ok)
+		l.wantForwarded(query("show processlist"), ok)
+		l.wantForwarded(query("KILL 12"), ok)
+		l.wantForwarded(query("KILL 13"), ok)
 	})
 }
 
@@ -242,79 +247,82 @@ func TestKillDropsAHeldStatement(t *testing.T) {
 			l := loggedIn(t, classic)
 			l.budgetWait.Store(int64(time.Hour))
 			l.user.sends(tc.before)
-			sender := l.another("a")
-			if number := sender.kills(query("KILL QUERY 4711")); number != 0 {
-				t.Errorf("%s: error %d", name, number)
+			sender := l.anotherConn("a")
+			if number := sender.sendKill(query("KILL QUERY 4711")); number != 0 {
+				t.Errorf("%s: KILL failed with MySQL error %d, want success", name, number)
 			}
 
 			l.user.sends(tc.after)
-			if got, sent := l.user.takes(), l.server.takes(); got != interrupted || sent != "" {
-				t.Errorf("%s: the user gets %q, and the database %.60q", name, got, sent)
+			if got, sent := l.user.received(), l.server.received(); got != interrupted || sent != "" {
+				t.Errorf("%s: the user received %q and the database %.60q, want an interruption error and nothing sent",
+					name, got, sent)
 			}
+
 			l.budgetWait.Store(0)
-			l.passes(query("SELECT 1"), ok)
+			l.wantForwarded(query("SELECT 1"), ok)
 			if got := l.recorded("result", "errno"); !slices.Equal(got, []string{"1317", ""}) {
-				t.Errorf("%s: the results are %q", name, got)
+				t.Errorf("%s: recorded error numbers = %q, want 1317 and then none", name, got)
 			}
-			sender.hasOutcome("cancel|4711")
+			sender.wantKillOutcome("cancel|4711")
 		})
 	}
 }
 
-func TestDroppedExecutionLeavesNothingBehind(t *testing.T) {
+func TestDroppedExecuteResetsPreparedStatement(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		const withTypes, withoutTypes = executes + "\x00\x01\x01\x00\x07", executes + "\x00\x00\x07"
 		l := loggedIn(t, classic)
-		l.passes(packets(0, "\x16SELECT ?"), preparedAs(1)...)
+		l.wantForwarded(packets(0, "\x16SELECT ?"), preparedAs(1)...)
+
 		l.budgetWait.Store(int64(time.Hour))
 		l.user.sends(packets(0, withTypes))
-		l.another("a").kills(query("KILL QUERY 4711"))
+		l.anotherConn("a").sendKill(query("KILL QUERY 4711"))
 		l.budgetWait.Store(0)
-		if got := l.server.takes(); got != packets(0, "\x1a"+firstID) {
-			t.Fatalf("the database gets %q, want a reset of the long data", got)
+		if got := l.server.received(); got != packets(0, "\x1a"+firstID) {
+			t.Fatalf("the database received %q, want a reset of the long data", got)
 		}
 		l.server.sends(packets(1, ok))
 
 		l.user.sends(packets(0, withoutTypes))
-		got := l.user.takes()
+		got := l.user.received()
 		if !strings.Contains(got, "interrupted") || !strings.Contains(got, "bind the parameters again") {
-			t.Errorf("the user gets %q", got)
+			t.Errorf("the user received %q, want the interruption and a request to bind the parameters again", got)
 		}
-		l.passes(packets(0, withTypes), ok)
-		l.passes(packets(0, withoutTypes), ok)
+		l.wantForwarded(packets(0, withTypes), ok)
+		l.wantForwarded(packets(0, withoutTypes), ok)
 	})
 }
 
-func TestEndKillsOnlyOnTheRightServer(t *testing.T) {
+func TestRevocationKillsStatementOnlyOnRightServer(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		a, b := twoServers()
-		l := running(t, b, a)
+		l := withRunningQuery(t, b, a)
 		l.end(errors.New("revoked"))
 		<-l.served
-		hasKills(t, a, "KILL 4711")
-		hasKills(t, b)
-		l.hasOutcome("cancel|4711")
+		wantKills(t, a, "KILL 4711")
+		wantKills(t, b)
+		l.wantKillOutcome("cancel|4711")
 	})
 }
 
-func TestEndDoesNotKillAnUnidentifiedConnection(t *testing.T) {
+func TestRevocationDoesNotKillUnidentifiedConnection(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		a, _ := twoServers()
-		l := newLink(t, func(l *link) { l.stream.Dial = a.dial })
+		l := newProxiedConn(t, func(l *proxiedConn) { l.stream.Dial = a.dial })
 		l.authenticates(classic)
-		l.server.sends(identityRow(true, "77", "a", clientPort)) // an SQL proxy has made up the greeting's id
+		l.server.sends(identityRow(true, "77", "a", clientPort)) // an SQL proxy sent a greeting whose ID is not the server's
 		l.user.sends(query("SELECT SLEEP(100)"))
 		l.end(errors.New("revoked"))
 		<-l.served
-		hasKills(t, a)
-		l.hasOutcome("not_cancelled|4711")
+		wantKills(t, a)
+		l.wantKillOutcome("not_cancelled|4711")
 	})
 }
 
-func TestEndKillsAfterAPasswordRotation(t *testing.T) {
+func TestRevocationKillsStatementAfterPasswordRotation(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
-		database, secret, soon string // soon: the secret a second after the end
+		database, secret, soon string // soon is the secret's value one second after the revocation
 		denied                 int
 		outcome                string
 	}{
@@ -327,7 +335,7 @@ func TestEndKillsAfterAPasswordRotation(t *testing.T) {
 			a := &fakeServer{name: "a", port: clientPort, password: tc.database}
 			var secret atomic.Pointer[string]
 			secret.Store(new(password))
-			l := loggedIn(t, classic, func(l *link) {
+			l := loggedIn(t, classic, func(l *proxiedConn) {
 				l.stream.Dial, l.stream.Secret = a.dial, func(string) (string, error) { return *secret.Load(), nil }
 			})
 			l.user.sends(query("UPDATE"))
@@ -338,11 +346,12 @@ func TestEndKillsAfterAPasswordRotation(t *testing.T) {
 			secret.Store(new(cmp.Or(tc.soon, tc.secret)))
 			<-l.served
 			if got := a.seen("denied"); len(got) != tc.denied {
-				t.Errorf("%s: the failed logins are %q", name, got)
+				t.Errorf("%s: failed logins = %q, want %d", name, got, tc.denied)
 			}
-			l.hasOutcome(tc.outcome + "|4711")
+			l.wantKillOutcome(tc.outcome + "|4711")
 			if l.leftRunning.Load() != (tc.outcome == "not_cancelled") {
-				t.Errorf("%s: reported as left running: %t", name, l.leftRunning.Load())
+				t.Errorf("%s: reported as left running = %t, want true only if the KILL was not delivered",
+					name, l.leftRunning.Load())
 			}
 		})
 	}
@@ -352,13 +361,13 @@ func TestParseKillIgnoresOtherStatements(t *testing.T) { // not parallel: it cou
 	for _, sql := range []string{"", "SELECT 'KILL 1'", "KILL", "KILL QUERY ID 1", "KILL USER a", "KILL 1 + 1",
 		"KILL 1; SELECT 1", "KILL -1", "KILL 4294967296", "KILL1", "/* KILL 1", "# KILL 1", "KILL 1 --1"} {
 		if k, isKill := mysql.ParseKill([]byte("\x03" + sql)); isKill {
-			t.Errorf("%q is taken for %s", sql, k.SQL())
+			t.Errorf("ParseKill(%q) = %s, want it not recognized as a KILL", sql, k.SQL())
 		}
 	}
 
 	command := []byte("\x03/* app */ SELECT 1")
 	if n := testing.AllocsPerRun(100, func() { mysql.ParseKill(command) }); n != 0 {
-		t.Errorf("an ordinary statement costs %v allocations", n)
+		t.Errorf("ParseKill of an ordinary statement makes %v allocations, want 0", n)
 	}
 }
 
@@ -368,7 +377,7 @@ func FuzzParseKill(f *testing.F) {
 	f.Fuzz(func(t *testing.T, sql string) {
 		first, isKill := mysql.ParseKill([]byte("\x03" + sql))
 		if again, _ := mysql.ParseKill([]byte("\x03" + first.SQL())); isKill && again != first {
-			t.Errorf("%q becomes %q, and then %q", sql, first.SQL(), again.SQL())
+			t.Errorf("%q is normalized to %q and then to %q, want a stable result", sql, first.SQL(), again.SQL())
 		}
 	})
 }
@@ -379,7 +388,7 @@ func FuzzReadRow(f *testing.F) {
 	f.Fuzz(func(t *testing.T, answer string, withEOF bool) {
 		row, _, err := mysql.ReadRow(strings.NewReader(answer), withEOF)
 		if len(row) > 8 || err != nil && row != nil {
-			t.Errorf("%q, %v", row, err)
+			t.Errorf("ReadRow = %q, %v; want at most 8 columns, and no row with an error", row, err)
 		}
 	})
 }
@@ -387,21 +396,21 @@ func FuzzReadRow(f *testing.F) {
 func TestFailedKillDoesNotQuoteAPassword(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		l := loggedIn(t, classic)
-		l.passes(query("KILL 12) /* IDENTIFIED BY 'secret' */"), failure(1064, "near ') /* IDENTIFIED BY 'secret'"))
+		l.wantForwarded(query("KILL 12) /* IDENTIFIED BY 'secret' */"), failure(1064, "near ') /* IDENTIFIED BY 'secret'"))
 
 		got := l.recorded("not_cancelled", "message")
 		if !slices.Equal(got, []string{"42000"}) {
-			t.Errorf("the message is %q", got)
+			t.Errorf("recorded message = %q, want only the SQL state 42000", got)
 		}
 	})
 }
 
-func TestKillKeepsAnotherUpstreamsPassword(t *testing.T) {
+func TestKillDoesNotSendAnotherUpstreamsPassword(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		old := &fakeServer{name: "a", port: clientPort, password: "of the new server"}
-		l := running(t, old)
+		l := withRunningQuery(t, old)
 		elapse(time.Second)
-		l.another("b", func(moved *link) {
+		l.anotherConn("b", func(moved *proxiedConn) {
 			moved.stream.Upstream.URL = "mysql://new:3306"
 			moved.stream.Secret = func(string) (string, error) { return old.password, nil }
 		})
@@ -409,7 +418,7 @@ func TestKillKeepsAnotherUpstreamsPassword(t *testing.T) {
 		l.end(errors.New("revoked"))
 		<-l.served
 		if got := old.seen("login"); len(got) > 0 {
-			t.Errorf("the old server has got the new server's password: %q", got)
+			t.Errorf("logins at the old server = %q, want none with the new server's password", got)
 		}
 	})
 }
@@ -419,13 +428,13 @@ func TestKillDropsAHeldMaskedStatement(t *testing.T) {
 		l := loggedIn(t, classic)
 		l.budgetWait.Store(int64(time.Hour))
 		l.user.sends(query("SET PASSWORD = 'secret'; DROP TABLE t"))
-		l.another("a").kills(query("KILL QUERY 4711"))
+		l.anotherConn("a").sendKill(query("KILL QUERY 4711"))
 		l.budgetWait.Store(0)
 
 		got := l.recorded("statement full_text result", "errno", "masked", "sql")
 		want := []string{"1317|true|SET PASSWORD = '********'; DROP TABLE t"}
-		if sent := l.server.takes(); sent != "" || !slices.Equal(got, want) {
-			t.Errorf("the database gets %q, and the audit log %q", sent, got)
+		if sent := l.server.received(); sent != "" || !slices.Equal(got, want) {
+			t.Errorf("the database received %q and the audit log has %q, want nothing sent and %q", sent, got, want)
 		}
 	})
 }

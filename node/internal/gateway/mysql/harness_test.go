@@ -21,18 +21,20 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// The tests play both the user and the database. e2e/mysql_linux_test.go has real ones.
+// These tests play the roles of both the user and the database. e2e/mysql_linux_test.go tests with real
+// ones.
 
 const (
 	password   = "of the database"
 	nonce      = "01234567890123456789"
 	ok         = "\x00\x00\x00\x02\x00\x00\x00"
-	clientPort = "50000" // of the proxy, as the server sees it
+	clientPort = "50000" // the proxy's source port, as the server sees it
 	column     = "\x03def"
 	eof        = "\xfe\x00\x00\x02\x00"
 )
 
-// packets numbers payloads from first on, and divides those that are too long.
+// packets encodes payloads as MySQL packets with sequence numbers from first. It splits payloads that are
+// too long for one packet.
 func packets(first byte, payloads ...string) string {
 	var b []byte
 	for _, p := range payloads {
@@ -51,7 +53,7 @@ func failure(number uint16, message string) string {
 	return string((&mysqlwire.Error{Number: number, State: "42000", Message: message}).Payload())
 }
 
-// peer is the other end of a connection of the gateway.
+// peer is the test's end of one of the gateway's connections.
 type peer struct {
 	conn net.Conn
 
@@ -59,7 +61,7 @@ type peer struct {
 	got bytes.Buffer
 }
 
-// closable fails after Close as a TCP connection does.
+// closable makes a pipe return net.ErrClosed after Close, as a TCP connection does.
 type closable struct{ net.Conn }
 
 func (c closable) Read(p []byte) (int, error) {
@@ -83,14 +85,14 @@ func (p *peer) Write(b []byte) (int, error) {
 	return p.got.Write(b)
 }
 
-// sends returns when the gateway has done all that it can.
+// sends writes data to the gateway, and returns once the gateway is blocked again.
 func (p *peer) sends(data string) {
 	go io.WriteString(p.conn, data)
 	synctest.Wait()
 }
 
-// takes returns what has arrived since the last call.
-func (p *peer) takes() string {
+// received returns the bytes that have arrived since the last call.
+func (p *peer) received() string {
 	synctest.Wait()
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -98,8 +100,9 @@ func (p *peer) takes() string {
 	return p.got.String()
 }
 
-// link is a user, the gateway and a database. It is the gateway's permit, which allows the account reader.
-type link struct {
+// proxiedConn is a connection from a user through the gateway to a database. It also acts as the gateway's
+// permit, which allows only the account reader.
+type proxiedConn struct {
 	t            *testing.T
 	ctx          context.Context
 	end          context.CancelCauseFunc
@@ -108,7 +111,7 @@ type link struct {
 	dialed       chan *peer
 	stream       gateway.Stream
 	served       chan struct{}
-	err          error // of Serve, after served
+	err          error // the result of Serve; valid once served is closed
 	budgetWait   atomic.Int64
 	leftRunning  atomic.Bool
 
@@ -116,26 +119,26 @@ type link struct {
 	gateway    *mysql.Gateway
 	serverName string
 	id         uint32
-	pid        string // of the user's program
+	pid        string // process ID of the user's client program
 
 	mu     sync.Mutex
-	disk   func() error // what each Record waits for; it may be nil
+	disk   func() error // called by Record, so that a test can delay or fail it; may be nil
 	events []gate.Event
 }
 
-func (l *link) Context() context.Context { return l.ctx }
-func (l *link) Err() error               { return context.Cause(l.ctx) }
-func (l *link) RecordsContent() bool     { return l.content }
-func (l *link) Spend(int) time.Duration  { return time.Duration(l.budgetWait.Load()) }
+func (l *proxiedConn) Context() context.Context { return l.ctx }
+func (l *proxiedConn) Err() error               { return context.Cause(l.ctx) }
+func (l *proxiedConn) RecordsContent() bool     { return l.content }
+func (l *proxiedConn) Spend(int) time.Duration  { return time.Duration(l.budgetWait.Load()) }
 
-func (l *link) Authorize(op policy.Operation) error {
+func (l *proxiedConn) Authorize(op policy.Operation) error {
 	if op.Account != "reader" {
 		return gate.ErrDenied
 	}
 	return nil
 }
 
-func (l *link) Record(events ...gate.Event) error {
+func (l *proxiedConn) Record(events ...gate.Event) error {
 	l.mu.Lock()
 	disk := l.disk
 	l.mu.Unlock()
@@ -144,22 +147,25 @@ func (l *link) Record(events ...gate.Event) error {
 			return err
 		}
 	}
+
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.events = append(l.events, events...)
 	return nil
 }
 
-func (l *link) setDisk(disk func() error) {
+func (l *proxiedConn) setDisk(disk func() error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.disk = disk
 }
 
-// recorded returns some details and the content of each event with one of some names, as one text each.
-func (l *link) recorded(names string, keys ...string) (all []string) {
-	time.Sleep(2 * time.Second) // results come later
+// recorded returns one string for each event whose name is in the space-separated list names. The string is
+// the event's details for keys, joined by "|", followed by its content.
+func (l *proxiedConn) recorded(names string, keys ...string) (all []string) {
+	time.Sleep(2 * time.Second) // results are recorded with a delay
 	synctest.Wait()
+
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for _, e := range l.events {
@@ -190,12 +196,13 @@ func login(account string, capabilities mysqlwire.Capabilities, more ...mysqlwir
 	return packets(1, string(l.Payload()))
 }
 
-// classic are the capabilities of a client that wants an EOF after columns.
+// classic is the capability set of a client that expects an EOF packet after the column definitions.
 const classic = mysqlwire.Understood &^ mysqlwire.DeprecateEOF
 
-// newLink starts the gateway. At the end of the test, the user leaves, and all goroutines must end.
-func newLink(t *testing.T, options ...func(*link)) *link {
-	l := &link{t: t, content: true, served: make(chan struct{}), dialed: make(chan *peer, 10),
+// newProxiedConn starts the gateway. At the end of the test the user disconnects, and all goroutines must
+// then exit.
+func newProxiedConn(t *testing.T, options ...func(*proxiedConn)) *proxiedConn {
+	l := &proxiedConn{t: t, content: true, served: make(chan struct{}), dialed: make(chan *peer, 10),
 		gateway: &mysql.Gateway{}, serverName: "a", id: 4711}
 	l.ctx, l.end = context.WithCancelCause(context.Background())
 	l.stream = gateway.Stream{Permit: l, User: "ana@example.com", RequestID: "4f1c",
@@ -208,7 +215,7 @@ func newLink(t *testing.T, options ...func(*link)) *link {
 			return conn, nil
 		}}
 	l.stream.LeftRunning = func() { l.leftRunning.Store(true) }
-	l.stream.Quota, _ = new(gate.Gate).OpenQuota(gate.Caller{}) // it is the first
+	l.stream.Quota, _ = new(gate.Gate).OpenQuota(gate.Caller{}) // the first connection cannot exceed the limit
 	l.user, l.stream.Client = newPeer()
 	l.server, l.stream.Server = newPeer()
 	for _, option := range options {
@@ -220,6 +227,7 @@ func newLink(t *testing.T, options ...func(*link)) *link {
 		defer close(l.served)
 		l.err = l.gateway.Serve(&l.stream)
 	}()
+
 	t.Cleanup(func() {
 		l.user.conn.Close()
 		<-l.served
@@ -232,57 +240,62 @@ func newLink(t *testing.T, options ...func(*link)) *link {
 	return l
 }
 
-// authenticates plays the login up to the server's OK.
-func (l *link) authenticates(capabilities mysqlwire.Capabilities) {
+// authenticates runs the login up to and including the server's OK packet.
+func (l *proxiedConn) authenticates(capabilities mysqlwire.Capabilities) {
 	l.server.sends(greetingWithID(mysqlwire.NativePassword, l.id))
 	l.user.sends(login("reader", capabilities, mysqlwire.Attribute{Name: "_pid", Value: l.pid}))
 	l.server.sends(packets(2, ok))
 }
 
-func loggedIn(t *testing.T, capabilities mysqlwire.Capabilities, options ...func(*link)) *link {
-	l := newLink(t, options...)
+func loggedIn(t *testing.T, capabilities mysqlwire.Capabilities, options ...func(*proxiedConn)) *proxiedConn {
+	l := newProxiedConn(t, options...)
 	l.authenticates(capabilities)
 	l.server.sends(identityRow(capabilities&mysqlwire.DeprecateEOF == 0, strconv.Itoa(int(l.id)), l.serverName,
 		clientPort))
-	if got := l.user.takes(); !strings.HasSuffix(got, packets(2, ok)) {
-		t.Fatalf("the login ends with %q", got)
+	if got := l.user.received(); !strings.HasSuffix(got, packets(2, ok)) {
+		t.Fatalf("at the end of the login the user received %q, want OK", got)
 	}
-	l.server.takes()
+	l.server.received()
 	return l
 }
 
-// passes sends a command and its answer, which must arrive as they are. The next command must wait for the
-// last byte of the answer, and no longer.
-func (l *link) passes(command string, answer ...string) {
+// wantForwarded sends a command and its response, and checks that both arrive unchanged. The next command
+// must be held until the last byte of the response, and no longer.
+func (l *proxiedConn) wantForwarded(command string, answer ...string) {
 	l.t.Helper()
 	ping, first := packets(0, "\x0e"), byte(len(command)/mysqlwire.MaxPayload+1)
 	l.user.sends(command + ping)
 	all := packets(first, answer...)
-	got := l.server.takes()
+	got := l.server.received()
+
 	if all != "" {
 		l.server.sends(all[:len(all)-1])
-		if got += l.server.takes(); got != command {
-			l.t.Fatalf("%.60q: before the end of the answer, the database has got %.60q", command, got)
+		if got += l.server.received(); got != command {
+			l.t.Fatalf("command %.60q: before the end of the response the database received %.60q, want only that command",
+				command, got)
 		}
 		l.server.sends(all[len(all)-1:])
 	}
-	if got += l.server.takes(); got != command+ping {
-		l.t.Fatalf("%.60q: after the answer, the database has got %.60q", command, got)
+	if got += l.server.received(); got != command+ping {
+		l.t.Fatalf("command %.60q: after the response the database received %.60q, want the command and the next ping",
+			command, got)
 	}
+
 	l.server.sends(packets(1, ok))
-	if got := l.user.takes(); got != all+packets(1, ok) {
-		l.t.Fatalf("%.60q: the user gets %.200q", command, got)
+	if got := l.user.received(); got != all+packets(1, ok) {
+		l.t.Fatalf("command %.60q: the user received %.200q, want the unchanged response", command, got)
 	}
 }
 
-// endsWith checks the last packet for the user.
-func (l *link) endsWith(number uint16, text string) {
+// wantFinalError waits until the connection ends, and checks the error in the last packet that the user
+// received.
+func (l *proxiedConn) wantFinalError(number uint16, text string) {
 	l.t.Helper()
 	<-l.served
-	got := l.user.takes()
+	got := l.user.received()
 	e := mysqlwire.ParseError([]byte(got[max(0, strings.LastIndexByte(got, mysqlwire.Failure)):]))
 	if e.Number != number || !strings.Contains(e.Message, text) || l.err == nil {
-		l.t.Errorf("the user reads %.200q, and the log %v; want error %d with %q", got, l.err, number, text)
+		l.t.Errorf("the user received %.200q and Serve returned %v, want MySQL error %d with %q", got, l.err, number, text)
 	}
 }
 

@@ -15,7 +15,7 @@ func TestMaskedStatement(t *testing.T) {
 			masked = "ALTER USER a IDENTIFED BY '********'; DROP TABLE t"
 		)
 		l := loggedIn(t, classic)
-		l.passes(query(sql), failure(1064, "near 'IDENTIFED BY 'secret''"))
+		l.wantForwarded(query(sql), failure(1064, "near 'IDENTIFED BY 'secret''"))
 
 		got := l.recorded("statement full_text result", "event", "masked", "sql", "message")
 		want := []string{"statement|true|" + masked + "|", "full_text|||" + sql, "result|true|" + masked + "|"}
@@ -29,8 +29,8 @@ func TestMaskedPreparedStatement(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		const sql, masked = "/* c */ SET PASSWORD = 'secret'", "|true|/* c */ SET PASSWORD = '********'|"
 		l := loggedIn(t, classic)
-		l.passes(packets(0, "\x16"+sql), preparedAs(0)...)
-		l.passes(packets(0, executes), failure(1819, "secret is too short"))
+		l.wantForwarded(packets(0, "\x16"+sql), preparedAs(0)...)
+		l.wantForwarded(packets(0, executes), failure(1819, "secret is too short"))
 
 		got := l.recorded("prepare statement full_text result", "event", "masked", "sql", "message")
 		want := []string{"prepare" + masked, "full_text|||" + sql, "result" + masked, "statement" + masked,
@@ -47,16 +47,16 @@ func TestLongMaskedStatement(t *testing.T) {
 			"DROP TABLE t"
 		l := loggedIn(t, classic)
 		l.content = false
-		l.passes(query(sql), ok)
+		l.wantForwarded(query(sql), ok)
 
 		shown := strings.Join(l.recorded("statement more", "sql"), "")
 		if !strings.HasSuffix(shown, "DROP TABLE t") || strings.Join(l.recorded("full_text"), "") != sql {
-			t.Error("viewers lack the end of the text, or owners lack a part of it")
+			t.Error("want the masked text to end with DROP TABLE t, and the full_text events to hold the whole statement")
 		}
 
 		for _, e := range l.events {
 			if strings.Contains(fmt.Sprint(e.Detail), "secret") || e.Content != nil && !e.KeepContent {
-				t.Fatalf("an event has the password, or content that this route drops: %.200v", e.Detail)
+				t.Fatalf("event %.200v has the password in its details, or content without KeepContent", e.Detail)
 			}
 		}
 	})

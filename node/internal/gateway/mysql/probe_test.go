@@ -19,8 +19,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// probes returns nil if the check passes.
-func probes(t *testing.T, g *mysql.Gateway, f *fakeServer, config *tls.Config) *probe.Failure {
+// runProbe probes the login at the fake server. It returns nil if the probe succeeds.
+func runProbe(t *testing.T, g *mysql.Gateway, f *fakeServer, config *tls.Config) *probe.Failure {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 	defer cancel()
@@ -41,7 +41,7 @@ func probes(t *testing.T, g *mysql.Gateway, f *fakeServer, config *tls.Config) *
 	return failed
 }
 
-// certificateFor returns a server's TLS settings, and the roots that trust them.
+// certificateFor returns a server's TLS configuration for host, and the roots that trust its certificate.
 func certificateFor(t *testing.T, host string) (*tls.Config, *x509.CertPool) {
 	t.Helper()
 	public, private, _ := ed25519.GenerateKey(nil)
@@ -57,7 +57,7 @@ func certificateFor(t *testing.T, host string) (*tls.Config, *x509.CertPool) {
 	return &tls.Config{Certificates: []tls.Certificate{{Certificate: [][]byte{der}, PrivateKey: private}}}, roots
 }
 
-func TestProbe(t *testing.T) {
+func TestProbeExplainsLoginFailures(t *testing.T) {
 	t.Parallel()
 	for _, tc := range []struct {
 		server       *fakeServer
@@ -70,9 +70,9 @@ func TestProbe(t *testing.T) {
 		{&fakeServer{password: "other"}, "refuses the password", "set shop-reader"},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			f := probes(t, &mysql.Gateway{}, tc.server, nil)
+			f := runProbe(t, &mysql.Gateway{}, tc.server, nil)
 			if f == nil || !strings.Contains(f.Cause, tc.says) || !strings.Contains(f.Remedy, tc.advice) {
-				t.Errorf("%+v, want %q and %q", f, tc.says, tc.advice)
+				t.Errorf("probe failure = %+v, want cause %q and remedy %q", f, tc.says, tc.advice)
 			}
 		})
 	}
@@ -96,14 +96,14 @@ func TestUnverifiedServerGetsADeclinedLogin(t *testing.T) {
 				want = []string{"login reader", "SELECT 1"}
 			}
 
-			for range 2 { // the second may resume a session
-				failed := probes(t, g, f, config)
+			for range 2 { // the second probe may resume a TLS session
+				failed := runProbe(t, g, f, config)
 				if (failed == nil) != (name == "trusted") || failed != nil && failed.Risk != probe.AbortsLogin {
-					t.Errorf("%s: %+v", name, failed)
+					t.Errorf("%s: probe failure = %+v, want none if trusted, and otherwise the risk AbortsLogin", name, failed)
 				}
 			}
 			if got := f.seen(""); !slices.Equal(got, slices.Repeat(want, 2)) {
-				t.Errorf("%s: the server has got %q", name, got)
+				t.Errorf("%s: the server received %q, want %q twice", name, got, want)
 			}
 		}
 	})
@@ -116,20 +116,21 @@ func TestAbortedHandshakesStayBelowTheLimit(t *testing.T) {
 		g, f := &mysql.Gateway{}, &fakeServer{tls: server}
 		config := &tls.Config{ServerName: "db", RootCAs: roots, MinVersion: tls.VersionTLS13}
 
-		// An attempt every 10 s at first, and ever rarer ones for a year.
+		// Probe every 10 s at first, and then less and less often for a year.
 		var last *probe.Failure
 		for began := time.Now(); time.Since(began) < 365*24*time.Hour; {
-			last = probes(t, g, f, config)
+			last = runProbe(t, g, f, config)
 			elapse(10*time.Second + time.Since(began)/20)
 		}
 		aborted, declined := len(f.seen("aborted")), len(f.seen("denied iapmesh-declined"))
 		if aborted < 20 || aborted > 80 || declined < 100 || !strings.Contains(last.Cause, "protocol version") {
-			t.Errorf("%d aborted handshakes and %d declined ones; the last failure is %+v", aborted, declined, last)
+			t.Errorf("%d aborted handshakes, %d declined logins, last failure %+v; want 20 to 80, at least 100, and a protocol version error",
+				aborted, declined, last)
 		}
 
 		config.MinVersion = tls.VersionTLS12
-		if failed := probes(t, g, f, config); failed != nil {
-			t.Errorf("after a repair of the upstream: %+v", failed)
+		if failed := runProbe(t, g, f, config); failed != nil {
+			t.Errorf("probe after fixing the TLS version = %+v, want success", failed)
 		}
 	})
 }
@@ -137,9 +138,9 @@ func TestAbortedHandshakesStayBelowTheLimit(t *testing.T) {
 func TestLoginsThatFailTogetherCauseAShortPause(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		g := &mysql.Gateway{}
-		var pool []*link
+		var pool []*proxiedConn
 		for range 50 {
-			l := newLink(t, func(l *link) { l.gateway = g })
+			l := newProxiedConn(t, func(l *proxiedConn) { l.gateway = g })
 			l.server.sends(greeting(mysqlwire.NativePassword))
 			l.user.sends(login("reader", classic))
 			pool = append(pool, l)
@@ -149,12 +150,12 @@ func TestLoginsThatFailTogetherCauseAShortPause(t *testing.T) {
 			<-l.served
 		}
 
-		if probes(t, g, &fakeServer{}, nil) == nil {
-			t.Error("there is no pause")
+		if runProbe(t, g, &fakeServer{}, nil) == nil {
+			t.Error("the probe succeeded right after the failed logins, want a pause")
 		}
 		elapse(11 * time.Second)
-		if failed := probes(t, g, &fakeServer{}, nil); failed != nil {
-			t.Errorf("after the first pause: %+v", failed)
+		if failed := runProbe(t, g, &fakeServer{}, nil); failed != nil {
+			t.Errorf("probe after the pause = %+v, want success", failed)
 		}
 	})
 }
@@ -167,39 +168,39 @@ func TestIdentityQueryLeavesNoWarning(t *testing.T) {
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			a, _ := twoServers()
-			l := newLink(t, func(l *link) { l.stream.Dial = a.dial })
+			l := newProxiedConn(t, func(l *proxiedConn) { l.stream.Dial = a.dial })
 			l.authenticates(capabilities)
-			l.server.takes()
+			l.server.received()
 
 			row := identityRow(capabilities == classic, "4711", "a", clientPort)
 			last := len(row) - len(packets(0, eof))
 			l.server.sends(row[:last] + packets(row[last+3], warning))
-			if got := l.server.takes(); got != query("SELECT 1") {
-				t.Fatalf("after a warning, the database gets %q", got)
+			if got := l.server.received(); got != query("SELECT 1") {
+				t.Fatalf("after a warning, the database received %q, want SELECT 1 to clear it", got)
 			}
 
 			l.server.sends(packets(1, ok))
 			l.user.sends(query("UPDATE"))
 			l.end(errors.New("revoked"))
 			<-l.served
-			hasKills(t, a, "KILL 4711")
+			wantKills(t, a, "KILL 4711")
 		})
 	}
 }
 
-func TestUserReadsWhyInitConnectFailed(t *testing.T) {
+func TestInitConnectFailureIsShownToUser(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
-		l := newLink(t)
+		l := newProxiedConn(t)
 		l.authenticates(classic)
 		l.server.sends(packets(1, failure(1184, "init_connect command failed")))
 		l.server.conn.Close()
-		l.endsWith(1184, "init_connect")
+		l.wantFinalError(1184, "init_connect")
 	})
 }
 
-// watchLogins returns the logins that the monitor is asked to probe.
-func watchLogins(asked chan probe.Login) func(*link) {
-	return func(l *link) {
+// watchLogins returns an option that sends to asked every login that the monitor is asked to probe.
+func watchLogins(asked chan probe.Login) func(*proxiedConn) {
+	return func(l *proxiedConn) {
 		l.stream.Logins = probe.NewMonitor(probe.Config{Now: time.Now, Changed: func() bool { return false },
 			Find: func(login probe.Login) *probe.Target {
 				asked <- login
@@ -212,42 +213,43 @@ func watchLogins(asked chan probe.Login) func(*link) {
 func TestRefusedHostIsReported(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		asked := make(chan probe.Login, 10)
-		l := newLink(t, watchLogins(asked))
+		l := newProxiedConn(t, watchLogins(asked))
 		l.server.sends(packets(0, failure(1130, "Host is not allowed")))
-		l.endsWith(1130, "Host is not allowed")
+		l.wantFinalError(1130, "Host is not allowed")
 		if len(asked) == 0 || (<-asked).Account != "reader" {
-			t.Error("no probe follows")
+			t.Error("the monitor was not asked to probe the account reader after the refusal")
 		}
 	})
 }
 
-func TestUserDoesNotGetIntoTheSandbox(t *testing.T) {
+func TestExpiredPasswordDoesNotLetUserSetNewOne(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		asked := make(chan probe.Login, 10)
-		l := newLink(t, watchLogins(asked))
+		l := newProxiedConn(t, watchLogins(asked))
 		l.authenticates(classic)
 		l.user.sends(query("SET PASSWORD = PASSWORD('mine')"))
 		l.server.sends(packets(1, failure(1064, "syntax error")))
 		l.server.sends(packets(1, failure(1820, "You must SET PASSWORD")))
 
-		l.endsWith(1820, "the mesh cannot log in")
-		if got := l.server.takes(); strings.Contains(got, "mine") || len(asked) == 0 {
-			t.Errorf("the database gets %q, and %d probes follow", got, len(asked))
+		l.wantFinalError(1820, "the mesh cannot log in")
+		if got := l.server.received(); strings.Contains(got, "mine") || len(asked) == 0 {
+			t.Errorf("the database received %q and %d probes were requested, want no SET PASSWORD and at least one probe",
+				got, len(asked))
 		}
 	})
 }
 
 func TestSlowAuditLogDeclinesTheLogin(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
-		l := newLink(t)
+		l := newProxiedConn(t)
 		l.budgetWait.Store(int64(30 * time.Second))
 		l.server.sends(greeting(mysqlwire.NativePassword))
 		l.user.sends(login("reader", classic))
 
 		elapse(9500 * time.Millisecond)
-		if got := parseLogin(t, l.server.takes()); got.User != "iapmesh-declined" {
-			t.Errorf("the database gets %+v", got)
+		if got := parseLogin(t, l.server.received()); got.User != "iapmesh-declined" {
+			t.Errorf("the database received the login %+v, want iapmesh-declined", got)
 		}
-		l.endsWith(1105, "waited too long")
+		l.wantFinalError(1105, "waited too long")
 	})
 }

@@ -26,17 +26,17 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// The tests play both the user and the database, by
-// https://www.postgresql.org/docs/18/protocol-flow.html. e2e/postgres_linux_test.go has real ones.
+// These tests play the roles of both the user and the database, following
+// https://www.postgresql.org/docs/18/protocol-flow.html. e2e/postgres_linux_test.go tests with real ones.
 
 func u32(n int) string { return string(binary.BigEndian.AppendUint32(nil, uint32(n))) }
 
 func msg(kind byte, body string) string { return string(kind) + u32(4+len(body)) + body }
 
-func first(code int, body string) string { return u32(8+len(body)) + u32(code) + body }
+func firstMessage(code int, body string) string { return u32(8+len(body)) + u32(code) + body }
 
 func startup(minor int, settings ...string) string {
-	return first(3<<16|minor, strings.Join(settings, "\x00")+"\x00\x00")
+	return firstMessage(3<<16|minor, strings.Join(settings, "\x00")+"\x00\x00")
 }
 
 func query(sql string) string       { return msg('Q', sql+"\x00") }
@@ -70,13 +70,13 @@ const (
 	tlsCode    = 1234<<16 | 5679
 )
 
-// peer is the other end of a connection of the gateway.
+// peer is the test's end of one of the gateway's connections.
 type peer struct {
 	conn net.Conn
 
 	mu      sync.Mutex
 	got     bytes.Buffer
-	stalled chan struct{} // if not nil, it reads nothing more until that is closed
+	stalled chan struct{} // if not nil, the peer stops reading until this is closed
 }
 
 func newPeer() (*peer, net.Conn) {
@@ -97,36 +97,36 @@ func (p *peer) Write(b []byte) (int, error) {
 	return len(b), nil
 }
 
-// sends returns when the gateway has done all that it can.
+// sends writes messages to the gateway, and returns once the gateway is blocked again.
 func (p *peer) sends(messages ...string) {
 	go io.WriteString(p.conn, strings.Join(messages, ""))
 	synctest.Wait()
 }
 
-// takes returns what has arrived since the last call.
-func (p *peer) takes() string {
+// received returns the bytes that have arrived since the last call.
+func (p *peer) received() string {
 	synctest.Wait()
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return string(p.got.Next(p.got.Len()))
 }
 
-// harness is a gateway with its permit. It runs in a synctest bubble.
+// harness is a gateway connection under test, and also acts as its permit. It runs in a synctest bubble.
 type harness struct {
-	t         *testing.T
-	gateway   *postgres.Gateway
-	stream    gateway.Stream
-	interrupt func() // set after the login
-	user, db  *peer
-	second    *peer // the connection for a cancel request
-	ctx       context.Context
-	end       context.CancelCauseFunc
-	content   bool
-	disk      chan error   // if not nil, each sync waits for it
-	wait      atomic.Int64 // for the budget
-	served    chan error
-	dials     atomic.Int32
-	resent    atomic.Int32 // cancel requests with the key, after the one to second
+	t          *testing.T
+	gateway    *postgres.Gateway
+	stream     gateway.Stream
+	interrupt  func() // set after the login
+	user, db   *peer
+	cancelConn *peer // the database's end of the connection for the first cancel request
+	ctx        context.Context
+	end        context.CancelCauseFunc
+	content    bool
+	disk       chan error   // if not nil, each call of Record waits for a value from it
+	wait       atomic.Int64 // the delay that Spend returns
+	served     chan error
+	dials      atomic.Int32
+	resent     atomic.Int32 // cancel requests with the key, after the first one on cancelConn
 
 	mu     sync.Mutex
 	events []gate.Event
@@ -155,11 +155,13 @@ func (h *harness) Record(events ...gate.Event) error {
 			return err
 		}
 	}
+
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	for _, e := range events {
 		if size := len(fmt.Sprint(e.Detail)); size > 8<<10 || len(e.Content) > 8<<10 {
-			h.t.Errorf("an event has %d bytes of details, and %d of content", size, len(e.Content))
+			h.t.Errorf("an event has %d bytes of details and %d bytes of content, want at most 8 KiB each",
+				size, len(e.Content))
 		}
 	}
 	h.events = append(h.events, events...)
@@ -178,32 +180,35 @@ func newHarness(t *testing.T) *harness {
 	}
 	h.stream.LeftRunning = func() {}
 	h.stream.OnInterrupt = func(f func()) { h.interrupt = f }
-	h.stream.Quota, _ = new(gate.Gate).OpenQuota(gate.Caller{}) // it is the first
+	h.stream.Quota, _ = new(gate.Gate).OpenQuota(gate.Caller{}) // the first connection cannot exceed the limit
+
 	var second net.Conn
 	h.user, h.stream.Client = newPeer()
 	h.db, h.stream.Server = newPeer()
-	h.second, second = newPeer()
+	h.cancelConn, second = newPeer()
 	h.stream.Dial = func(ctx context.Context) (net.Conn, error) {
 		if h.dials.Add(1) == 1 {
 			return second, ctx.Err()
 		}
 		return h.dialAgain(), ctx.Err()
 	}
+
 	t.Cleanup(func() {
-		for _, p := range []*peer{h.user, h.db, h.second} {
+		for _, p := range []*peer{h.user, h.db, h.cancelConn} {
 			p.conn.Close()
 		}
-		passes(time.Hour) // it may be slowed
+		elapse(time.Hour) // the gateway may still be waiting for its budget
 	})
 	return h
 }
 
-// dialAgain returns a connection to a server that reads a cancel request, and closes the connection.
+// dialAgain returns a connection to a fake server that reads one cancel request and then closes the
+// connection.
 func (h *harness) dialAgain() net.Conn {
 	near, far := net.Pipe()
 	go func() {
 		defer far.Close()
-		want := first(cancelCode, key)
+		want := firstMessage(cancelCode, key)
 		got := make([]byte, len(want))
 		if _, err := io.ReadFull(far, got); err == nil && string(got) == want {
 			h.resent.Add(1)
@@ -217,49 +222,49 @@ func (h *harness) serve() *harness {
 	return h
 }
 
-// logsIn forgets what the login has sent and recorded.
+// logsIn completes a login, and discards the messages and events that it produced.
 func (h *harness) logsIn() *harness { return h.logsInWithKey(key) }
 
 func (h *harness) logsInWithKey(key string) *harness {
 	h.serve().user.sends(startup(0, "user", "reader"))
 	h.db.sends(loggedIn, msg('K', key), ready)
-	h.user.takes()
-	h.db.takes()
+	h.user.received()
+	h.db.received()
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.events, h.syncs = nil, 0
 	return h
 }
 
-func (h *harness) gets(p *peer, messages ...string) {
+func (h *harness) wantReceived(p *peer, messages ...string) {
 	h.t.Helper()
-	if got, want := p.takes(), strings.Join(messages, ""); got != want {
-		h.t.Errorf("got %.300q, want %.300q", got, want)
+	if got, want := p.received(), strings.Join(messages, ""); got != want {
+		h.t.Errorf("the peer received %.300q, want %.300q", got, want)
 	}
 }
 
-// isTold checks the error with which the connection ends.
-func (h *harness) isTold(code, text string) {
+// wantFatalError checks the FATAL error that the user receives when the connection ends.
+func (h *harness) wantFatalError(code, text string) {
 	h.t.Helper()
-	got := h.user.takes()
+	got := h.user.received()
 	if !strings.Contains(got, "FATAL\x00C"+code+"\x00") || !strings.Contains(got, text) {
-		h.t.Errorf("the user got %q, want error %s with %q", got, code, text)
+		h.t.Errorf("the user received %q, want FATAL error %s with %q", got, code, text)
 	}
 	if err := <-h.served; err == nil || errors.Is(err, io.EOF) {
-		h.t.Errorf("the reason for the audit log is %v", err)
+		h.t.Errorf("Serve returned %v, want an error other than EOF as the reason for the audit log", err)
 	}
 }
 
-// recorded returns the events, when all results are among them.
+// recorded waits until all delayed results have been recorded, and returns the events.
 func (h *harness) recorded() []gate.Event {
-	passes(2 * time.Second)
+	elapse(2 * time.Second)
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	return slices.Clone(h.events)
 }
 
-// hasRecorded compares the events, without their durations.
-func (h *harness) hasRecorded(want ...string) {
+// wantRecorded checks the recorded events, ignoring their durations.
+func (h *harness) wantRecorded(want ...string) {
 	h.t.Helper()
 	var got []string
 	for _, e := range h.recorded() {
@@ -276,7 +281,7 @@ func (h *harness) hasRecorded(want ...string) {
 	}
 }
 
-// run runs a test in parallel, in a bubble.
+// run runs a parallel subtest with a new harness in a synctest bubble.
 func run(t *testing.T, name string, test func(*harness)) {
 	t.Run(name, func(t *testing.T) {
 		t.Parallel()
@@ -284,8 +289,8 @@ func run(t *testing.T, name string, test func(*harness)) {
 	})
 }
 
-// passes moves the clock of the bubble.
-func passes(d time.Duration) {
+// elapse advances the fake clock of the synctest bubble, and waits until all goroutines are blocked.
+func elapse(d time.Duration) {
 	time.Sleep(d)
 	synctest.Wait()
 }

@@ -23,12 +23,12 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// database takes logins, and notes what it gets.
+// database is a fake PostgreSQL server that accepts logins and records what it receives.
 type database struct {
-	only   string   // the database that pg_hba.conf admits; empty: all
-	salts  []string // one for each connection; none: it asks for the password itself
-	answer string   // to the password
-	result string   // of a query
+	only   string   // the only database that pg_hba.conf allows; empty allows all
+	salts  []string // the SCRAM salt for each connection; without any, the server asks for a cleartext password
+	answer string   // the response to the password
+	result string   // the response to a query
 
 	got []string
 }
@@ -37,18 +37,21 @@ func (d *database) serve(conn net.Conn) {
 	defer conn.Close()
 	b := pgproto3.NewBackend(conn, conn)
 	say := func(text string) { _, _ = io.WriteString(conn, text) }
+
 	first, _ := b.ReceiveStartupMessage()
 	start, ok := first.(*pgproto3.StartupMessage)
 	if !ok {
 		say("N")
 		return
 	}
+
 	name := start.Parameters["database"]
 	d.got = append(d.got, name)
 	if d.only != "" && d.only != name {
 		say(failure("28000", "no pg_hba.conf entry"))
 		return
 	}
+
 	if len(d.salts) == 0 {
 		say(msg('R', u32(3)))
 	} else {
@@ -60,11 +63,13 @@ func (d *database) serve(conn net.Conn) {
 		d.salts = d.salts[1:]
 		_ = b.SetAuthType(pgproto3.AuthTypeSASLContinue)
 	}
+
 	if _, err := b.Receive(); err != nil {
 		return
 	}
 	d.got = append(d.got, "PASSWORD")
 	say(d.answer)
+
 	for {
 		m, err := b.Receive()
 		if err != nil {
@@ -79,7 +84,7 @@ func (d *database) serve(conn net.Conn) {
 
 func challenge(salt string) string { return base64.StdEncoding.EncodeToString([]byte(salt)) + ",i=1" }
 
-func TestProbe(t *testing.T) {
+func TestProbeClassifiesLoginFailures(t *testing.T) {
 	t.Parallel()
 	works, wrong := loggedIn+ready, failure("28P01", "password authentication failed")
 	paused := probe.Hints{Refused: []string{challenge("old")}}
@@ -98,7 +103,7 @@ func TestProbe(t *testing.T) {
 		"no database": {db: database{answer: loggedIn + failure("3D000", "")}, want: "OK", got: "postgres PASSWORD"},
 		"a wrong password": {db: database{answer: wrong}, hints: probe.Hints{Failed: "of a user"},
 			want: refusedPassword, got: "postgres PASSWORD"},
-		// The pooler's errors are PgBouncer 1.18's.
+		// The pooler's error messages are taken from PgBouncer 1.18.
 		"a pooler refuses the password": {db: database{answer: failure("08P01", "password authentication failed")},
 			want: refusedPassword, got: "postgres PASSWORD"},
 		"an unfamiliar error": {db: database{answer: failure("XX000", "no")}, want: refusedPassword, got: "postgres PASSWORD"},
@@ -144,12 +149,12 @@ func TestProbe(t *testing.T) {
 				}})
 			serving.Wait()
 			if got := strings.Join(c.db.got, " "); !strings.HasPrefix(verdict(err), c.want) || got != c.got {
-				t.Errorf("%s, and the database got %q; want %s, and %q", verdict(err), got, c.want, c.got)
+				t.Errorf("probe result = %s and the database received %q, want %s and %q", verdict(err), got, c.want, c.got)
 			}
 
 			f, failed := errors.AsType[*probe.Failure](err)
 			if failed && c.want == refusedPassword && !strings.Contains(f.Remedy, "VALID UNTIL") {
-				t.Errorf("the remedy does not mention expiry: %s", f.Remedy)
+				t.Errorf("remedy = %s, want it to mention VALID UNTIL", f.Remedy)
 			}
 		})
 	}
@@ -174,7 +179,7 @@ func verdict(err error) string {
 	return "locks: " + f.Cause
 }
 
-func TestAFailedLoginIsProbedUnlessTheUserHasCausedIt(t *testing.T) {
+func TestFailedLoginIsProbedUnlessUserCausedIt(t *testing.T) {
 	t.Parallel()
 	for name, c := range map[string]struct {
 		answer, code, reads string
@@ -191,13 +196,15 @@ func TestAFailedLoginIsProbedUnlessTheUserHasCausedIt(t *testing.T) {
 					return nil
 				}})
 			go h.stream.Logins.Run(h.t.Context())
+
 			h.serve().user.sends(startup(0, "user", "reader"))
 			h.db.sends(msg('R', u32(3)))
 			h.db.sends(c.answer)
-			h.isTold(c.code, c.reads)
-			passes(time.Minute)
+			h.wantFatalError(c.code, c.reads)
+
+			elapse(time.Minute)
 			if (len(asked) > 0) != c.probed || c.probed && (<-asked).Account != "reader" {
-				h.t.Errorf("want a probe: %t", c.probed)
+				h.t.Errorf("probes requested = %d, want a probe of the account reader: %t", len(asked), c.probed)
 			}
 		})
 	}

@@ -12,7 +12,7 @@ func TestStatementsAreRecorded(t *testing.T) {
 	once := func(sql string) string { return parse("", sql) + bind("", "") + execute("") }
 	long := strings.Repeat("n", 63)
 	for name, c := range map[string]struct {
-		turns   []string // of the user and the database
+		turns   []string // messages from the user and the database, alternating
 		content bool
 		want    []string
 	}{
@@ -102,35 +102,39 @@ func TestStatementsAreRecorded(t *testing.T) {
 		run(t, name, func(h *harness) {
 			h.content = c.content
 			h.logsIn()
+
 			var sent [2]string
 			for i, turn := range c.turns {
 				if sent[i%2] += turn; turn != "" {
 					[]*peer{h.user, h.db}[i%2].sends(turn)
 				}
 			}
-			h.gets(h.db, sent[0])
-			h.gets(h.user, sent[1])
-			h.hasRecorded(c.want...)
+
+			h.wantReceived(h.db, sent[0])
+			h.wantReceived(h.user, sent[1])
+			h.wantRecorded(c.want...)
 		})
 	}
 }
 
-// If a COPY fails before it reads, as into a view, the database serves the Sync, and runs what follows.
-func TestAStatementAfterAFailedCopyIsNotTakenForSkipped(t *testing.T) {
+// If a COPY fails before it reads any data, for example a COPY into a view, the database processes the Sync
+// and runs the following statements.
+func TestStatementAfterFailedCopyIsNotRecordedAsSkipped(t *testing.T) {
 	t.Parallel()
 	begin := parse("", "a") + bind("", "") + execute("") + syncs + copyDone
 	run(t, "it fails", func(h *harness) {
 		h.logsIn().user.sends(begin, query("b"), syncs)
 		h.db.sends(parsed, bound, copyIn, failure("42809", "view"))
-		h.gets(h.second, first(cancelCode, key))
-		h.isTold("08P01", "Sync")
-		h.hasRecorded("statement 1, sql=a", "statement 2, sql=b", "result 1, error=42809, message=view, rows=0, sql=a",
+		h.wantReceived(h.cancelConn, firstMessage(cancelCode, key))
+		h.wantFatalError("08P01", "Sync")
+		h.wantRecorded("statement 1, sql=a", "statement 2, sql=b", "result 1, error=42809, message=view, rows=0, sql=a",
 			"result 2, error=interrupted, rows=0, sql=b", "end")
 	})
+
 	run(t, "a later statement fails", func(h *harness) {
 		h.logsIn().user.sends(begin, parse("", "b"), query("c"), syncs)
 		h.db.sends(parsed, bound, copyIn, complete("COPY 0"), failure("42601", "syntax"), ready)
-		h.hasRecorded("statement 1, sql=a", "prepare 2, sql=b", "statement 3, sql=c", "result 1, command=COPY 0, rows=0, sql=a",
+		h.wantRecorded("statement 1, sql=a", "prepare 2, sql=b", "statement 3, sql=c", "result 1, command=COPY 0, rows=0, sql=a",
 			"result 2, error=42601, message=syntax, rows=0, sql=b", "result 3, error=skipped, rows=0, sql=c")
 	})
 }
@@ -145,45 +149,51 @@ func TestLongMessages(t *testing.T) {
 			got += strings.ToValidUTF8(e.Detail["sql"], "?")
 		}
 		if got != sql || h.syncs != 1 {
-			h.t.Errorf("%d of %d bytes, with %d syncs", len(got), len(sql), h.syncs)
+			h.t.Errorf("recorded %d bytes of a %d-byte statement with %d syncs, want all of it with 1 sync",
+				len(got), len(sql), h.syncs)
 		}
 	})
+
 	run(t, "a word stays in one piece", func(h *harness) {
 		h.logsIn().user.sends(query(strings.Repeat(" ", 7<<10-15) + "DROP TABLE invoices_2025"))
 		if e := h.recorded(); len(e) != 2 || e[1].Detail["sql"] != "invoices_2025" {
-			h.t.Errorf("the last of %d pieces is %q", len(e), e[len(e)-1].Detail["sql"])
+			h.t.Errorf("got %d pieces, the last is %q; want 2, the last being invoices_2025",
+				len(e), e[len(e)-1].Detail["sql"])
 		}
 	})
+
 	run(t, "parameters are cut", func(h *harness) {
 		h.content = true
 		h.logsIn().user.sends(bind("", "", strings.Repeat("x", 1<<20)), syncs)
 		if e := h.recorded(); len(e) != 10 || e[9].Detail["event"] != "cut" {
-			h.t.Errorf("%d events", len(e))
+			h.t.Errorf("got %d events, want 10, ending with a cut event", len(e))
 		}
 	})
+
 	run(t, "rows and COPY pass before they are complete", func(h *harness) {
 		part := u32(1<<30) + strings.Repeat("x", 100_000)
 		h.logsIn().user.sends("d", part)
 		h.db.sends("D", part)
 		for _, p := range []*peer{h.db, h.user} {
-			if got := p.takes(); len(got) < 64<<10 || !strings.HasPrefix(part, got[1:]) {
-				h.t.Errorf("%d bytes have passed", len(got))
+			if got := p.received(); len(got) < 64<<10 || !strings.HasPrefix(part, got[1:]) {
+				h.t.Errorf("%d bytes were forwarded, want at least 64 KiB of the incomplete message", len(got))
 			}
 		}
 	})
+
 	run(t, "a long pipeline waits for answers", func(h *harness) {
 		describe, noData := msg('D', "S\x00"), msg('n', "")
 		h.logsIn().user.sends(strings.Repeat(describe, 10_000), syncs)
-		h.gets(h.db, strings.Repeat(describe, 8192))
+		h.wantReceived(h.db, strings.Repeat(describe, 8192))
 		h.db.sends(noData, failure("26000", "no such statement"))
-		passes(time.Second)
-		h.gets(h.db, strings.Repeat(describe, 10_000-8192), syncs)
+		elapse(time.Second)
+		h.wantReceived(h.db, strings.Repeat(describe, 10_000-8192), syncs)
 	})
 }
 
-func TestWhichPasswordsAreHidden(t *testing.T) {
+func TestPasswordsAreMaskedInRecordedStatements(t *testing.T) {
 	t.Parallel()
-	for sql, want := range map[string]string{ // empty: as it is
+	for sql, want := range map[string]string{ // an empty value means that the statement is recorded unchanged
 		`create user "a b" with login password 'it''s';`:            `create user "a b" with login password '********';`,
 		"ALTER ROLE a\nENCRYPTED PASSWORD E'x\\\\y'\n'z' ; ":        "ALTER ROLE a\nENCRYPTED PASSWORD '********'\n'********' ; ",
 		`ALTER ROLE a CONNECTION LIMIT -1 PASSWORD'x\'`:             `ALTER ROLE a CONNECTION LIMIT -1 PASSWORD'********'`,
@@ -192,11 +202,11 @@ func TestWhichPasswordsAreHidden(t *testing.T) {
 	} {
 		run(t, strconv.Quote(sql), func(h *harness) {
 			h.logsIn().user.sends(query(sql))
-			h.gets(h.db, query(sql))
+			h.wantReceived(h.db, query(sql))
 			if want == "" {
 				want = sql
 			}
-			h.hasRecorded("statement 1, sql=" + want)
+			h.wantRecorded("statement 1, sql=" + want)
 		})
 	}
 }

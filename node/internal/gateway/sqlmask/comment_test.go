@@ -7,7 +7,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/gateway/sqlmask"
 )
 
-// commentForms have a comment in the place of TEXT.
+// commentForms lists statements with a comment whose content replaces TEXT. « and » mark the part that must
+// be masked.
 var commentForms = map[sqlmask.Dialect][]string{
 	sqlmask.MySQL:      {"--« TEXT»", "/*« TEXT »*/ select 1", "select 3 #«TEXT»\n; DROP TABLE t"},
 	sqlmask.PostgreSQL: {"--«TEXT»", "select 3 /*« TEXT »*/", "DO $$ BEGIN --« TEXT»\nDROP TABLE t; END $$"},
@@ -26,7 +27,7 @@ func TestPasswordInACommentIsMasked(t *testing.T) {
 				sent, shown := expand(strings.Replace(form, "TEXT", text, 1))
 				got := mask(d, sent)
 				if got != (sqlmask.Text{SQL: shown, Full: sent, Private: true}) {
-					t.Errorf("%q became %#v", sent, got)
+					t.Errorf("masking %q = %#v, want the comment masked and the full text private", sent, got)
 				}
 			}
 		}
@@ -46,7 +47,7 @@ func TestCommentAboutPasswordsIsUnchanged(t *testing.T) {
 				sent, _ := expand(strings.Replace(form, "TEXT", text, 1))
 				got := mask(d, sent)
 				if got != (sqlmask.Text{SQL: sent}) {
-					t.Errorf("%q became %#v", sent, got)
+					t.Errorf("masking %q = %#v, want it unchanged", sent, got)
 				}
 			}
 		}

@@ -10,15 +10,16 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/gateway/sqlmask"
 )
 
-// script writes random valid SQL for one session, as a driver would quote it. It shares no code with the lexer.
+// script generates random valid SQL for one session, quoted as a driver would quote it. It shares no code
+// with the lexer.
 type script struct {
 	*rand.Rand
-	dialect     sqlmask.Dialect
-	backslash   bool     // escapes in '…'
-	letters     []string // of the character set
-	isMultibyte bool     // a letter can end with a backslash or a backtick
-	runs        []string // the tokens that viewers must see
-	heads       []string // of these, the keywords, and all up to the first literal of each statement
+	dialect       sqlmask.Dialect
+	backslash     bool     // whether a backslash escapes in '…'
+	letters       []string // non-ASCII letters of the session's character set
+	isMultibyte   bool     // whether a letter's last byte can be a backslash or a backtick
+	visibleTokens []string // the tokens that viewers must see
+	alwaysVisible []string // the subset that is always visible: keywords, and everything before a statement's first literal
 }
 
 const marker = "MARKED"
@@ -35,7 +36,7 @@ func newScript(seed uint64) *script {
 
 func (s *script) pick(among ...string) string { return among[s.IntN(len(among))] }
 
-// literal has the pieces of a hostile value, and a word between them.
+// literal returns a string literal that mixes word with characters that are hard to quote.
 func (s *script) literal(word string) string {
 	prefix, backslash := "", s.backslash
 	if s.dialect == sqlmask.PostgreSQL && s.IntN(4) == 0 {
@@ -67,7 +68,8 @@ func (s *script) gap() string {
 	return s.pick(" ", " ", " ", "\n", " /* c */ ", " /* don't */ ", " -- it's\n", ` /* " */ `)
 }
 
-// statement fills a form: SECRET is a password, VALUE another literal, and NAME a name that must stay visible.
+// statement returns a random statement from a template. In the templates, SECRET is a password, VALUE is
+// any other literal, and NAME is a name that must stay visible.
 func (s *script) statement() string {
 	forms := []string{"DROP TABLE NAME", "DELETE FROM NAME WHERE a = VALUE OR NAME", "SELECT NAME ( VALUE )"}
 	if s.dialect == sqlmask.MySQL {
@@ -87,12 +89,12 @@ func (s *script) statement() string {
 		case "VALUE":
 			part, isHead = s.literal("data"), false
 		case "NAME":
-			part = fmt.Sprint("name", len(s.runs), s.pick("", s.pick(s.letters...)))
+			part = fmt.Sprint("name", len(s.visibleTokens), s.pick("", s.pick(s.letters...)))
 			fallthrough
 		default:
-			s.runs = append(s.runs, part)
+			s.visibleTokens = append(s.visibleTokens, part)
 			if isHead || part[0] >= 'A' && part[0] <= 'Z' {
-				s.heads = append(s.heads, part)
+				s.alwaysVisible = append(s.alwaysVisible, part)
 			}
 		}
 		text += s.gap() + part
@@ -100,7 +102,8 @@ func (s *script) statement() string {
 	return text
 }
 
-// checkScript wants no password in what viewers get, all tokens that run in their order, and all for owners.
+// checkScript masks a random script. Viewers must see no password, but every executed token in order.
+// Owners must get the full text.
 func checkScript(t *testing.T, seed uint64) {
 	t.Helper()
 	s := newScript(seed)
@@ -112,30 +115,31 @@ func checkScript(t *testing.T, seed uint64) {
 
 	got := mask(s.dialect, sql)
 	if strings.Contains(got.SQL, marker) {
-		t.Errorf("seed %d: a password survives in\n%q\n%q", seed, sql, got.SQL)
+		t.Errorf("seed %d: a password is not masked:\n sent %q\nshown %q", seed, sql, got.SQL)
 	}
 	if len(statements) > 1 && got.SQL != sql && got.Full != sql {
-		t.Errorf("seed %d: owners get %q for %q", seed, got.Full, sql)
+		t.Errorf("seed %d: full text for owners = %q, want %q", seed, got.Full, sql)
 	}
 
-	// If servers disagree about the end of a literal, a token after it can be a part of a password.
-	want := s.runs
+	// If servers disagree about where a literal ends, a token after it may be part of a password, so it may be
+	// masked.
+	want := s.visibleTokens
 	if strings.Contains(sql, `\'`) || strings.Contains(sql, `\"`) || s.isMultibyte {
-		want = s.heads
+		want = s.alwaysVisible
 	}
 
 	rest := got.SQL
 	for _, token := range want {
 		_, after, found := strings.Cut(rest, token)
 		if !found {
-			t.Errorf("seed %d: %q vanishes from\n%q\n%q", seed, token, sql, got.SQL)
+			t.Errorf("seed %d: token %q is missing from the masked text:\n sent %q\nshown %q", seed, token, sql, got.SQL)
 			return
 		}
 		rest = after
 	}
 }
 
-func TestRandomScripts(t *testing.T) {
+func TestMaskHidesPasswordsInRandomScripts(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 
@@ -144,8 +148,8 @@ func TestRandomScripts(t *testing.T) {
 	}
 }
 
-// FuzzMask checks what must hold for any bytes: owners get all of a text, unless it is a plain statement, and
-// viewers get nothing but bytes of the text and stars.
+// FuzzMask checks two properties for arbitrary input. Owners get the full text, unless it is a plain
+// password statement. Viewers get only bytes of the text and asterisks.
 func FuzzMask(f *testing.F) {
 	for d, texts := range maskedTexts {
 		for _, marked := range texts {
@@ -160,18 +164,18 @@ func FuzzMask(f *testing.F) {
 			d = sqlmask.MySQL
 		}
 
-		// With a comment at its end, no text is plain.
+		// A trailing comment ensures that the text is not a plain password statement.
 		sql += "/**/"
 		got := mask(d, sql)
 		if got.SQL != sql && (got.Full != sql || !got.Private) {
-			t.Fatalf("%q became %#v", sql, got)
+			t.Fatalf("Mask(%q) = %#v, want the full text kept as private", sql, got)
 		}
 
 		rest := sql
 		for _, c := range []byte(strings.ReplaceAll(got.SQL, "*", "")) {
 			at := strings.IndexByte(rest, c)
 			if at < 0 {
-				t.Fatalf("%q is not a part of %q", got.SQL, sql)
+				t.Fatalf("masked text %q contains bytes that are not in the input %q", got.SQL, sql)
 			}
 			rest = rest[at+1:]
 		}

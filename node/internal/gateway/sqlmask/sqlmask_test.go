@@ -9,7 +9,8 @@ import (
 
 func mask(d sqlmask.Dialect, sql string) sqlmask.Text { return new(sqlmask.Session).Mask(d, sql) }
 
-// expand takes a text in which «…» marks what is masked, and returns it as it is sent and as it is shown.
+// expand takes a text in which «…» marks the masked parts. It returns the text as it is sent, and as it is
+// shown to viewers.
 func expand(marked string) (sent, shown string) {
 	for {
 		before, rest, found := strings.Cut(marked, "«")
@@ -125,7 +126,7 @@ func TestLiteralsAreMasked(t *testing.T) {
 			sent, shown := expand(marked)
 			got := mask(d, sent)
 			if got != (sqlmask.Text{SQL: shown, Full: sent, Private: true}) {
-				t.Errorf("%q\n got %#v\nwant %q", sent, got, shown)
+				t.Errorf("Mask(%q):\n got %#v\nwant SQL %q, with the full text kept as private", sent, got, shown)
 			}
 		}
 	}
@@ -166,7 +167,7 @@ func TestOrdinaryTextIsUnchanged(t *testing.T) {
 		for _, sql := range texts {
 			got := mask(d, sql)
 			if got != (sqlmask.Text{SQL: sql}) {
-				t.Errorf("%q became %#v", sql, got)
+				t.Errorf("Mask(%q) = %#v, want it unchanged", sql, got)
 			}
 		}
 	}
@@ -178,13 +179,14 @@ func TestOrdinaryTextAllocatesNothing(t *testing.T) {
 		var s sqlmask.Session
 		allocations := testing.AllocsPerRun(10, func() { s.Mask(sqlmask.MySQL, sql) })
 		if allocations > 0 {
-			t.Errorf("%.50q makes %v allocations", sql, allocations)
+			t.Errorf("Mask(%.50q) makes %v allocations, want 0", sql, allocations)
 		}
 	}
 }
 
-// In each text, some server runs the DROP.
-func TestNoReadingHidesAStatement(t *testing.T) {
+// For each text, there is a server version or setting that would run the DROP, so the DROP must stay
+// visible.
+func TestAmbiguousQuotingCannotHideStatement(t *testing.T) {
 	t.Parallel()
 	for d, texts := range map[sqlmask.Dialect][]string{
 		sqlmask.MySQL: {
@@ -228,20 +230,20 @@ func TestNoReadingHidesAStatement(t *testing.T) {
 		for _, sql := range texts {
 			got := mask(d, sql)
 			if !strings.Contains(got.SQL, "DROP TABLE orders") || got.SQL != sql && got.Full != sql {
-				t.Errorf("%q became %#v", sql, got)
+				t.Errorf("Mask(%q) = %#v, want DROP TABLE orders visible and the full text kept", sql, got)
 			}
 		}
 	}
 }
 
-// No single reading fits this text, because it changes sql_mode.
-func TestKeywordsStayInBrokenText(t *testing.T) {
+// No single set of quoting rules fits this text, because it changes sql_mode halfway through.
+func TestKeywordsStayVisibleInUnparsableText(t *testing.T) {
 	t.Parallel()
 	const sql = `SELECT 'a\'b'; SET sql_mode='NO_BACKSLASH_ESCAPES'; SET PASSWORD='secret\'; DROP TABLE t`
 
 	got := mask(sqlmask.MySQL, sql)
 	if !strings.Contains(got.SQL, "DROP TABLE") || strings.Contains(got.SQL, "secret") || got.Full != sql {
-		t.Errorf("got %#v", got)
+		t.Errorf("Mask = %#v, want DROP TABLE visible, the password masked and the full text kept", got)
 	}
 }
 
@@ -255,12 +257,12 @@ func TestPlainPasswordIsNotKeptForOwners(t *testing.T) {
 	} {
 		got := mask(sqlmask.MySQL, sql)
 		if got != want {
-			t.Errorf("%q became %#v", sql, got)
+			t.Errorf("Mask(%q) = %#v, want %#v", sql, got, want)
 		}
 	}
 }
 
-func TestLaterErrorsMayQuoteAVariable(t *testing.T) {
+func TestPrepareFromVariableIsPrivateAfterPasswordAssignment(t *testing.T) {
 	t.Parallel()
 	var s sqlmask.Session
 	for _, step := range []struct {
@@ -274,25 +276,26 @@ func TestLaterErrorsMayQuoteAVariable(t *testing.T) {
 	} {
 		got := s.Mask(sqlmask.MySQL, step.sql)
 		if got.Private != step.private {
-			t.Errorf("%q became %#v", step.sql, got)
+			t.Errorf("Mask(%q) = %#v, want Private = %v", step.sql, got, step.private)
 		}
 	}
 }
 
-func TestLongTextDoesNotGrow(t *testing.T) {
+func TestMaskingDoesNotLengthenLongText(t *testing.T) {
 	t.Parallel()
 	sql := "INSERT INTO t VALUES " + strings.Repeat("('a'),", 50_000) + `('b'); SET PASSWORD = 'it\'s secret'`
 
 	got := mask(sqlmask.MySQL, sql)
 	if len(got.SQL) > len(sql) || !strings.HasSuffix(got.SQL, "SET PASSWORD = '*'") || got.Full != sql {
-		t.Errorf("%d bytes became %d, which end in %q", len(sql), len(got.SQL), got.SQL[len(got.SQL)-40:])
+		t.Errorf("masking %d bytes gave %d bytes that end in %q, want no growth and the password masked",
+			len(sql), len(got.SQL), got.SQL[len(got.SQL)-40:])
 	}
 }
 
-// everyReading is a comment with all that servers can read in different ways.
+// everyReading is a comment that contains every construct that servers can parse in different ways.
 const everyReading = `/* \" [ 中\ /*! */ `
 
-func TestCostlyTextKeepsOnlyKeywords(t *testing.T) {
+func TestTextTooCostlyToAnalyzeKeepsOnlyKeywords(t *testing.T) {
 	t.Parallel()
 	filler := strings.Repeat("1,", 10_000)
 	for sql, want := range map[string]string{
@@ -301,7 +304,7 @@ func TestCostlyTextKeepsOnlyKeywords(t *testing.T) {
 	} {
 		got := mask(sqlmask.MySQL, sql)
 		if got.SQL != want || got.Full != sql || !got.Private {
-			t.Errorf("%.30q became %.60q, want %q", sql, got.SQL, want)
+			t.Errorf("Mask(%.30q) = %.60q, want %q", sql, got.SQL, want)
 		}
 	}
 }
@@ -314,7 +317,7 @@ func TestLargeOrdinaryTextIsUnchanged(t *testing.T) {
 	} {
 		sql := "INSERT INTO t VALUES " + strings.Repeat(row, 3000) + "(1)"
 		if mask(sqlmask.MySQL, sql).Masked() {
-			t.Errorf("rows like %s are masked", row)
+			t.Errorf("an INSERT with rows like %s is masked, want it unchanged", row)
 		}
 	}
 }

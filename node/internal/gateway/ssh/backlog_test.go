@@ -18,8 +18,9 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/proxying/gate"
 )
 
-// leaves has other connections of the user hold so much that this one must wait after some bytes.
-func (l *link) leaves(bytes int) *gate.Quota {
+// leaveQuota makes the user's other connections hold so much memory that this connection must wait after
+// the given number of bytes. It returns their quota.
+func (l *proxiedConn) leaveQuota(bytes int) *gate.Quota {
 	go ssh.DiscardRequests(l.requests)
 	others, err := l.stream.Quota.Another()
 	must.Do(l.t, err)
@@ -32,68 +33,74 @@ func TestStalledConnectionEndsAtTheUsersLimit(t *testing.T) {
 	for _, direction := range []string{"up", "down"} {
 		synctest.Test(t, func(t *testing.T) {
 			l := connected(t)
-			others := l.leaves(3 << 20)
-			idle, _ := l.runs(false)
-			var channels []end
+			others := l.leaveQuota(3 << 20)
+			idle, _ := l.startCommand(false)
+			var channels []channelEnd
 			for range 2 {
 				user, server := l.open("direct-tcpip", target("db", 1))
-				channels = append(channels, map[string]end{"up": user, "down": server}[direction])
+				channels = append(channels, map[string]channelEnd{"up": user, "down": server}[direction])
 			}
-			// The other end takes 2 MiB, and reads nothing.
+
+			// The receiving end buffers 2 MiB and reads nothing.
 			go func() { _, _ = channels[0].Write(make([]byte, 4<<20)) }()
 			time.Sleep(time.Minute)
 			if others.MustWait(1 << 20) {
-				t.Errorf("%s: one window counts as more than 3 MiB", direction)
+				t.Errorf("%s: one stalled channel uses more than 3 MiB of the quota, want less", direction)
 			}
+
 			go func() { _, _ = channels[1].Write(make([]byte, 4<<20)) }()
 			time.Sleep(29 * time.Second)
 			others.Add(-64 << 10)
 			if others.MustWait(1 << 20) {
-				t.Errorf("%s: the gateway has read on beyond the limit", direction)
+				t.Errorf("%s: the gateway kept reading beyond the user's limit", direction)
 			}
 			others.Add(64 << 10)
-			if got := all(idle.Stderr()); !strings.Contains(got, "too much of your data") {
-				t.Errorf("%s: the user reads %q", direction, got)
+
+			if got := readAll(idle.Stderr()); !strings.Contains(got, "too much of your data") {
+				t.Errorf("%s: the user's stderr = %q, want \"too much of your data\"", direction, got)
 			}
 			<-l.served
 			others.Add(3 << 20)
 			if !errors.Is(l.err, gate.ErrTooManyBytes) || others.MustWait(1<<20) {
-				t.Errorf("%s: it ends with %v, or its bytes still count", direction, l.err)
+				t.Errorf("%s: Serve returned %v, want ErrTooManyBytes and the connection's quota released", direction, l.err)
 			}
 		})
 	}
 }
 
-func TestSlowTransferGoesOnAtTheUsersLimit(t *testing.T) {
+func TestSlowTransferContinuesAtUsersLimit(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		l := connected(t)
-		l.leaves(-1)
+		l.leaveQuota(-1)
 		user, server := l.open("direct-tcpip", target("db", 1))
+
 		go func() { _, _ = server.Write(make([]byte, 5<<20)) }()
 		for range 20 {
 			time.Sleep(10 * time.Second)
 			_, err := io.CopyN(io.Discard, user, 256<<10)
 			must.Do(t, err)
 		}
-		l.runs(false)
+		l.startCommand(false)
 	})
 }
 
-func TestOnlyDataThatWaitsIsCounted(t *testing.T) {
+func TestQuotaCountsOnlyBufferedData(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		l := connected(t)
-		others := l.leaves(256 << 10)
+		others := l.leaveQuota(256 << 10)
 		user, server := l.open("direct-tcpip", target("db", 1))
-		for range 8000 { // their headers are more than what is left
+
+		for range 8000 { // the packet headers add up to more than the remaining quota
 			_, _ = server.Write([]byte{1})
 			_, _ = user.Read([]byte{0})
 			time.Sleep(10 * time.Millisecond)
 		}
 		if others.MustWait(1 << 20) {
-			t.Error("headers count")
+			t.Error("the headers of delivered packets still count against the quota")
 		}
+
 		others.Add(-4 << 20)
 		_, _ = server.Write(make([]byte, 3<<20))
 		synctest.Wait()
@@ -101,7 +108,7 @@ func TestOnlyDataThatWaitsIsCounted(t *testing.T) {
 		time.Sleep(3 * time.Second)
 		others.Add(4 << 20)
 		if others.MustWait(1 << 20) {
-			t.Error("the data of a closed channel counts")
+			t.Error("the buffered data of a closed channel still counts against the quota")
 		}
 	})
 }
@@ -110,19 +117,22 @@ func TestChannelCountsAsAConnection(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		l := connected(t)
-		user, _ := l.runs(false)
+		user, _ := l.startCommand(false)
+
 		for err := error(nil); err == nil; {
 			_, err = l.stream.Quota.Another()
 		}
 		l.refusesChannel("session", nil, "too many open connections")
+
 		must.Do(t, user.Close())
 		synctest.Wait()
-		l.runs(false)
+		l.startCommand(false)
 	})
 }
 
-// counted returns how much the user's connections hold beside others, to 64 KiB. others must hold nothing.
-func counted(others *gate.Quota) int {
+// quotaInUse returns how many bytes the user's connections hold apart from others, with a precision of 64
+// KiB. others must hold nothing.
+func quotaInUse(others *gate.Quota) int {
 	const step = 64 << 10
 	return step * sort.Search(128<<20/step, func(i int) bool {
 		others.Add(128<<20 - (i+1)*step)
@@ -134,16 +144,17 @@ func counted(others *gate.Quota) int {
 func heap() int {
 	var m runtime.MemStats
 	runtime.GC()
-	runtime.GC() // for pools
+	runtime.GC() // a second collection empties sync.Pool
 	runtime.ReadMemStats(&m)
 	return int(m.HeapAlloc)
 }
 
-// It is not parallel, because it measures the heap.
-func TestAllThatWaitsInTheLibraryIsCounted(t *testing.T) { //nolint:paralleltest // see above
-	// Each has the gateway get more than 3 MiB. The server takes 2 MiB for each channel, and reads nothing.
-	for name, send := range map[string]func(*link) (atServer int){
-		"packets of one byte": func(l *link) int {
+// This test is not parallel, because it measures the heap.
+func TestQuotaCoversDataBufferedInSSHLibrary(t *testing.T) { //nolint:paralleltest // see above
+	// Each case makes the gateway receive more than 3 MiB. The server buffers 2 MiB per channel and reads
+	// nothing.
+	for name, send := range map[string]func(*proxiedConn) (atServer int){
+		"packets of one byte": func(l *proxiedConn) int {
 			user, _ := l.open("direct-tcpip", target("db", 1))
 			_, _ = user.Write(make([]byte, 2<<20+1))
 			for range 100_000 {
@@ -151,23 +162,23 @@ func TestAllThatWaitsInTheLibraryIsCounted(t *testing.T) { //nolint:paralleltest
 			}
 			return 2<<20 + 256<<10
 		},
-		"full packets": func(l *link) int {
+		"full packets": func(l *proxiedConn) int {
 			for range 4 {
 				user, _ := l.open("session", nil)
 				_, _ = user.Write(make([]byte, 2<<20))
 			}
 			return 0
 		},
-		"standard error of the user": func(l *link) int {
+		"standard error of the user": func(l *proxiedConn) int {
 			for range 3 {
-				user, _ := l.runs(false)
+				user, _ := l.startCommand(false)
 				_, _ = user.Stderr().Write(make([]byte, 2<<20))
 			}
 			return 0
 		},
-		"requests behind one without a reply": func(l *link) int {
+		"requests behind one without a reply": func(l *proxiedConn) int {
 			for range 8 {
-				user, _ := l.runs(false)
+				user, _ := l.startCommand(false)
 				go func() { _, _ = user.SendRequest("env", true, nil) }()
 				synctest.Wait()
 				for range 15 {
@@ -180,28 +191,30 @@ func TestAllThatWaitsInTheLibraryIsCounted(t *testing.T) { //nolint:paralleltest
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				l := connected(t)
-				others := l.leaves(128 << 20)
+				others := l.leaveQuota(128 << 20)
 				before := heap()
 				atServer := send(l)
 				time.Sleep(time.Minute)
-				// Both ends and the gateway also have buffers of a fixed size.
-				if took, got := heap()-before-atServer, counted(others); took > got+3<<19 {
-					t.Errorf("it takes %d KiB, and counts as %d", took>>10, got>>10)
+				// The margin allows for the fixed-size buffers of both ends and the gateway.
+				if took, got := heap()-before-atServer, quotaInUse(others); took > got+3<<19 {
+					t.Errorf("the heap grew by %d KiB but the quota counts %d KiB, want a difference of at most 1.5 MiB",
+						took>>10, got>>10)
 				}
 			})
 		})
 	}
 }
 
-func TestHeadersStopCountingBesideASlowOrEndedChannel(t *testing.T) {
+func TestHeadersAreReleasedDespiteSlowOrEndedChannel(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		l := connected(t)
-		others := l.leaves(128 << 20)
-		ended, _ := l.runs(false)
+		others := l.leaveQuota(128 << 20)
+		ended, _ := l.startCommand(false)
 		must.Do(t, ended.CloseWrite())
 		slow, reader := l.open("direct-tcpip", target("db", 1))
 		chatty, echo := l.open("direct-tcpip", target("db", 1))
+
 		go func() { _, _ = slow.Write(make([]byte, 12<<20)) }()
 		go func() { _, _ = io.Copy(io.Discard, echo) }()
 		for range 48 {
@@ -212,9 +225,10 @@ func TestHeadersStopCountingBesideASlowOrEndedChannel(t *testing.T) {
 			_, err := io.CopyN(io.Discard, reader, 256<<10)
 			must.Do(t, err)
 		}
+
 		time.Sleep(5 * time.Second)
-		if got := counted(others); got > 0 {
-			t.Errorf("%d KiB count", got>>10)
+		if got := quotaInUse(others); got > 0 {
+			t.Errorf("%d KiB of the quota are still in use, want 0", got>>10)
 		}
 	})
 }
@@ -224,46 +238,49 @@ func TestLargePacketCountsAsConnections(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := connected(t)
 		l.refusesChannel("session", make([]byte, 2<<10), "too long")
-		user, server := l.runs(false)
+
+		user, server := l.startCommand(false)
 		for err := error(nil); err == nil; {
 			_, err = l.stream.Quota.Another()
 		}
-		l.passes(user, server, "env", make([]byte, 32<<10))
+
+		l.wantForwarded(user, server, "env", make([]byte, 32<<10))
 		go func() { _, _ = user.SendRequest("env", false, make([]byte, 64<<10)) }()
-		if got := all(user.Stderr()); !strings.Contains(got, "too many open connections") {
-			t.Errorf("the user reads %q", got)
+		if got := readAll(user.Stderr()); !strings.Contains(got, "too many open connections") {
+			t.Errorf("the user's stderr = %q, want \"too many open connections\"", got)
 		}
 	})
 }
 
-// deaf drops what arrives while it is set.
-type deaf struct {
+// droppingConn discards incoming data while drop is set.
+type droppingConn struct {
 	net.Conn
-	set atomic.Bool
+	drop atomic.Bool
 }
 
-func (d *deaf) Read(p []byte) (int, error) {
+func (d *droppingConn) Read(p []byte) (int, error) {
 	for {
-		if n, err := d.Conn.Read(p); err != nil || !d.set.Load() {
+		if n, err := d.Conn.Read(p); err != nil || !d.drop.Load() {
 			return n, err
 		}
 	}
 }
 
-func TestDataCountsDuringAKeyExchangeThatDoesNotEnd(t *testing.T) {
+func TestQuotaCountsDataDuringStalledKeyExchange(t *testing.T) {
 	t.Parallel()
 	const size = 4<<20 - 256<<10 // two windows, which the library opens in steps
 	for direction, least := range map[string]int{"up": 1 << 20, "down": 2 << 20} {
 		t.Run(direction, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
-				l := newLink(t)
-				conn := &deaf{Conn: l.userEnd}
+				l := newProxiedConn(t)
+				conn := &droppingConn{Conn: l.userEnd}
 				l.userEnd, l.client.RekeyThreshold, l.stream.Route.SSH.Forward = conn, 2*size+64<<10, true
 				must.Do(t, l.connect("deploy"))
-				others := l.leaves(128 << 20)
-				var servers []end
-				for range 2 { // the server takes 2 MiB of each
+				others := l.leaveQuota(128 << 20)
+
+				var servers []channelEnd
+				for range 2 { // the server buffers 2 MiB per channel
 					user, server := l.open("direct-tcpip", target("db", 1))
 					servers = append(servers, server)
 					if direction == "down" {
@@ -271,20 +288,22 @@ func TestDataCountsDuringAKeyExchangeThatDoesNotEnd(t *testing.T) {
 					}
 					_, _ = user.Write(make([]byte, size))
 				}
+
 				last, server := l.open("direct-tcpip", target("db", 1))
-				conn.set.Store(true)
-				go func() { _, _ = last.Write(make([]byte, 128<<10)) }() // it begins the exchange
+				conn.drop.Store(true)
+				go func() { _, _ = last.Write(make([]byte, 128<<10)) }() // this write triggers the key exchange
 				synctest.Wait()
 				if direction == "down" {
 					_, _ = server.Write(make([]byte, 2<<20))
 				} else {
-					for _, server := range servers { // the gateway reads on, until it cannot open the windows
+					for _, server := range servers { // the gateway keeps reading until it can no longer send window adjustments
 						go func() { _, _ = io.Copy(io.Discard, server) }()
 					}
 				}
+
 				time.Sleep(time.Minute)
-				if got := counted(others); got < least {
-					t.Errorf("%d KiB count", got>>10)
+				if got := quotaInUse(others); got < least {
+					t.Errorf("%d KiB of the quota are in use, want at least %d bytes", got>>10, least)
 				}
 			})
 		})

@@ -21,14 +21,14 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// permit allows the account deploy, and keeps events.
+// permit is a fake gate permit that allows the account deploy and stores the recorded events.
 type permit struct {
 	ctx     context.Context
 	end     context.CancelCauseFunc
 	content bool
 
 	mu     sync.Mutex
-	disk   func() error // what each Record waits for; it may be nil
+	disk   func() error // called by Record, so that a test can delay or fail it; may be nil
 	events []gate.Event
 }
 
@@ -53,6 +53,7 @@ func (p *permit) Record(events ...gate.Event) error {
 			return err
 		}
 	}
+
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for _, e := range events {
@@ -67,7 +68,8 @@ func (p *permit) setDisk(disk func() error) {
 	p.disk = disk
 }
 
-// recorded returns one detail of all events of a name; for an empty key, their content.
+// recorded returns the detail key of every event with the given name. An empty key returns the events'
+// content.
 func (p *permit) recorded(event, key string) (values []string) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -79,8 +81,9 @@ func (p *permit) recorded(event, key string) (values []string) {
 	return values
 }
 
-// link is a user, the gateway and a server. The test plays both ends, within a synctest bubble.
-type link struct {
+// proxiedConn is a connection from a user through the gateway to a server. The test plays both ends, inside
+// a synctest bubble.
+type proxiedConn struct {
 	*permit
 	t          *testing.T
 	stream     gateway.Stream
@@ -89,13 +92,13 @@ type link struct {
 	userEnd    net.Conn
 	serverEnd  net.Conn
 	served     chan struct{}
-	err        error // of Serve, after served
+	err        error // the result of Serve; valid once served is closed
 
-	client   ssh.ClientConfig // of the user's program; dial completes it
+	client   ssh.ClientConfig // configuration of the user's SSH client; dial completes it
 	user     *ssh.Client
 	banner   string
 	server   *ssh.ServerConn
-	cert     *ssh.Certificate // that the server was shown
+	cert     *ssh.Certificate // the certificate that the gateway presented to the server
 	channels <-chan ssh.NewChannel
 	requests <-chan *ssh.Request
 }
@@ -112,7 +115,7 @@ func always(key ssh.Signer) func() (ssh.Signer, error) {
 	return func() (ssh.Signer, error) { return key, nil }
 }
 
-// pipe has a buffer, because both ends of SSH begin with a write.
+// pipe returns a buffered in-memory connection. SSH needs the buffer, because both ends start with a write.
 func pipe() (net.Conn, net.Conn) {
 	a, innerA := net.Pipe()
 	b, innerB := net.Pipe()
@@ -126,27 +129,27 @@ func pipe() (net.Conn, net.Conn) {
 	return a, b
 }
 
-func newLink(t *testing.T) *link {
-	l := &link{t: t, permit: &permit{}, serverKeys: []ssh.Signer{newKey(t)}, served: make(chan struct{}),
+func newProxiedConn(t *testing.T) *proxiedConn {
+	l := &proxiedConn{t: t, permit: &permit{}, serverKeys: []ssh.Signer{newKey(t)}, served: make(chan struct{}),
 		keys: sshgateway.Keys{Host: always(newKey(t)), CA: always(newKey(t))}}
 	l.ctx, l.end = context.WithCancelCause(context.Background())
 	l.stream = gateway.Stream{
 		Permit: l.permit, Route: &resource.Route{SSH: &resource.SSH{}},
-		Upstream: resource.Upstream{URL: "ssh://build.internal:22", HostKey: text(l.serverKeys[0])},
+		Upstream: resource.Upstream{URL: "ssh://build.internal:22", HostKey: authorizedKey(l.serverKeys[0])},
 		User:     "ana@example.com", Subject: "okta/00u1", RequestID: "4f1c",
 		Refusal: func(err error) string { return "refusal: " + err.Error() },
 	}
 	l.stream.Route.Name = "build"
-	l.stream.Quota, _ = new(gate.Gate).OpenQuota(gate.Caller{}) // it is the first
+	l.stream.Quota, _ = new(gate.Gate).OpenQuota(gate.Caller{}) // cannot fail, because this is the caller's first connection
 	l.stream.Client, l.userEnd = pipe()
 	l.stream.Server, l.serverEnd = pipe()
 	return l
 }
 
-func text(key ssh.Signer) string { return string(ssh.MarshalAuthorizedKey(key.PublicKey())) }
+func authorizedKey(key ssh.Signer) string { return string(ssh.MarshalAuthorizedKey(key.PublicKey())) }
 
-// serve starts the gateway. At the end of the test, the user leaves, and all goroutines must end.
-func (l *link) serve() {
+// serve starts the gateway. At the end of the test the user disconnects, and all goroutines must then exit.
+func (l *proxiedConn) serve() {
 	go func() {
 		defer close(l.served)
 		l.err = sshgateway.Serve(&l.stream, l.keys)
@@ -158,15 +161,15 @@ func (l *link) serve() {
 	})
 }
 
-// connect has the user log in to a server that trusts the CA which the gateway has now.
-func (l *link) connect(account string) error {
+// connect logs the user in to a server that trusts the gateway's current CA.
+func (l *proxiedConn) connect(account string) error {
 	ca, _ := l.keys.CA()
 	return l.connectTrusting(account, ca)
 }
 
-func (l *link) connectTrusting(account string, ca ssh.Signer) error {
+func (l *proxiedConn) connectTrusting(account string, ca ssh.Signer) error {
 	checker := &ssh.CertChecker{IsUserAuthority: func(key ssh.PublicKey) bool {
-		return string(ssh.MarshalAuthorizedKey(key)) == text(ca)
+		return string(ssh.MarshalAuthorizedKey(key)) == authorizedKey(ca)
 	}}
 	cfg := &ssh.ServerConfig{PublicKeyCallback: func(c ssh.ConnMetadata, key ssh.PublicKey) (*ssh.Permissions, error) {
 		l.cert, _ = key.(*ssh.Certificate)
@@ -175,19 +178,20 @@ func (l *link) connectTrusting(account string, ca ssh.Signer) error {
 	for _, key := range l.serverKeys {
 		cfg.AddHostKey(key)
 	}
+
 	var server sync.WaitGroup
 	defer server.Wait()
 	server.Go(func() { l.server, l.channels, l.requests, _ = ssh.NewServerConn(l.serverEnd, cfg) })
 	return l.dial(account)
 }
 
-// dial is the user's part of connect.
-func (l *link) dial(account string) error {
+// dial runs the user's side of connect.
+func (l *proxiedConn) dial(account string) error {
 	l.serve()
 	c, channels, requests, err := ssh.NewClientConn(l.userEnd, "build:22", &ssh.ClientConfig{
 		User: account, Config: l.client.Config, ClientVersion: l.client.ClientVersion,
 		HostKeyCallback: func(_ string, _ net.Addr, key ssh.PublicKey) error {
-			if host, _ := l.keys.Host(); string(ssh.MarshalAuthorizedKey(key)) != text(host) {
+			if host, _ := l.keys.Host(); string(ssh.MarshalAuthorizedKey(key)) != authorizedKey(host) {
 				return errors.New("another host key")
 			}
 			return nil
@@ -203,14 +207,14 @@ func (l *link) dial(account string) error {
 	return err
 }
 
-// end is one of a channel.
-type end struct {
+// channelEnd is one end of an SSH channel.
+type channelEnd struct {
 	ssh.Channel
 	requests <-chan *ssh.Request
 }
 
 // open opens a channel, which the server accepts.
-func (l *link) open(kind string, data []byte) (user, server end) {
+func (l *proxiedConn) open(kind string, data []byte) (user, server channelEnd) {
 	l.t.Helper()
 	var accepting sync.WaitGroup
 	accepting.Go(func() { server.Channel, server.requests, _ = (<-l.channels).Accept() })
@@ -221,8 +225,8 @@ func (l *link) open(kind string, data []byte) (user, server end) {
 	return user, server
 }
 
-// passes sends a request, which must reach the server as it is.
-func (l *link) passes(user, server end, name string, payload []byte) {
+// wantForwarded sends a channel request, and checks that it reaches the server unchanged.
+func (l *proxiedConn) wantForwarded(user, server channelEnd, name string, payload []byte) {
 	l.t.Helper()
 	go func() {
 		if r := <-server.requests; r != nil {
@@ -230,29 +234,29 @@ func (l *link) passes(user, server end, name string, payload []byte) {
 		}
 	}()
 	if ok, err := user.SendRequest(name, true, payload); !ok {
-		l.t.Fatalf("%s does not reach the server: %v", name, err)
+		l.t.Fatalf("the %s request did not reach the server unchanged (error %v)", name, err)
 	}
 }
 
-// runs starts a command.
-func (l *link) runs(terminal bool) (user, server end) {
+// startCommand opens a session and starts a command, with or without a terminal.
+func (l *proxiedConn) startCommand(terminal bool) (user, server channelEnd) {
 	l.t.Helper()
 	user, server = l.open("session", nil)
 	if terminal {
-		l.passes(user, server, "pty-req", pty(132, 43))
+		l.wantForwarded(user, server, "pty-req", pty(132, 43))
 	}
-	l.passes(user, server, "exec", str("make"))
+	l.wantForwarded(user, server, "exec", sshString("make"))
 	return user, server
 }
 
-func str(s string) []byte { return ssh.Marshal(struct{ S string }{s}) }
+func sshString(s string) []byte { return ssh.Marshal(struct{ S string }{s}) }
 
 func size(columns, rows uint32) []byte {
 	return ssh.Marshal(struct{ Columns, Rows, Width, Height uint32 }{Columns: columns, Rows: rows})
 }
 
 func pty(columns, rows uint32) []byte {
-	return slices.Concat(str("xterm"), size(columns, rows), str(""))
+	return slices.Concat(sshString("xterm"), size(columns, rows), sshString(""))
 }
 
 func target(host string, port uint32) []byte {
@@ -264,7 +268,7 @@ func target(host string, port uint32) []byte {
 	}{host, port, "127.0.0.1", 1})
 }
 
-func all(r io.Reader) string {
+func readAll(r io.Reader) string {
 	data, _ := io.ReadAll(r) // a channel only ever ends with io.EOF
 	return string(data)
 }

@@ -18,11 +18,11 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-func TestProbe(t *testing.T) {
+func TestProbeClassifiesLoginFailures(t *testing.T) {
 	t.Parallel()
 	host, ca, other := newKey(t), newKey(t), newKey(t)
 	for name, c := range map[string]struct {
-		shows, trusts ssh.Signer // nil: it says nothing
+		shows, trusts ssh.Signer // the server's host key and trusted CA; nil for a server that never responds
 		cause         string
 		risk          probe.Risk
 	}{
@@ -45,33 +45,37 @@ func TestProbe(t *testing.T) {
 					}
 					cert = serveProbe(t, far, c.shows, c.trusts)
 				})
+
 				ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 				defer cancel()
 				err := sshgateway.Probe(ctx, &probe.Trial{Route: &resource.Route{Name: "build"}, Account: "deploy",
-					RequestID: "4f1c", Upstream: resource.Upstream{URL: "ssh://build:22", HostKey: text(host)},
+					RequestID: "4f1c", Upstream: resource.Upstream{URL: "ssh://build:22", HostKey: authorizedKey(host)},
 					Dial: func(context.Context) (net.Conn, error) { return near, nil }}, always(ca))
 				server.Wait()
+
 				f, failed := errors.AsType[*probe.Failure](err)
 				if c.cause == "" && err != nil || c.cause != "" && (!failed || !strings.Contains(f.Cause, c.cause) ||
 					f.Risk != c.risk || f.AllAccounts != (c.risk == probe.Harmless)) {
-					t.Errorf("got %#v", err)
+					t.Errorf("Probe returned %#v, want cause %q and risk %v", err, c.cause, c.risk)
 				}
 				if (cert != nil) != (c.shows == host) {
-					t.Fatalf("the server was shown %v", cert)
+					t.Fatalf("certificate presented to the server = %v, want one only if the host key matches", cert)
 				}
 				if cert != nil && (len(cert.Extensions) > 0 || cert.CriticalOptions["force-command"] != "false" ||
 					cert.ValidBefore > uint64(time.Now().Unix())+60 || cert.KeyId != "request=4f1c login check") {
-					t.Errorf("the certificate is %+v", cert)
+					t.Errorf("probe certificate = %+v, want no extensions, force-command false and at most a minute of validity",
+						cert)
 				}
 			})
 		})
 	}
 }
 
-// serveProbe is a server on which nothing may be opened. It returns the certificate that it was shown.
+// serveProbe runs an SSH server that fails the test if a channel is opened. It returns the certificate that
+// the client presented.
 func serveProbe(t *testing.T, conn net.Conn, hostKey, ca ssh.Signer) (cert *ssh.Certificate) {
 	checker := &ssh.CertChecker{SupportedCriticalOptions: []string{"force-command"},
-		IsUserAuthority: func(key ssh.PublicKey) bool { return string(ssh.MarshalAuthorizedKey(key)) == text(ca) }}
+		IsUserAuthority: func(key ssh.PublicKey) bool { return string(ssh.MarshalAuthorizedKey(key)) == authorizedKey(ca) }}
 	cfg := &ssh.ServerConfig{PublicKeyCallback: func(c ssh.ConnMetadata, key ssh.PublicKey) (*ssh.Permissions, error) {
 		cert, _ = key.(*ssh.Certificate)
 		return checker.Authenticate(c, key)
@@ -79,7 +83,7 @@ func serveProbe(t *testing.T, conn net.Conn, hostKey, ca ssh.Signer) (cert *ssh.
 	cfg.AddHostKey(hostKey)
 	if _, opened, _, err := ssh.NewServerConn(conn, cfg); err == nil {
 		for asked := range opened {
-			t.Errorf("the probe opens a channel of type %s", asked.ChannelType())
+			t.Errorf("the probe opened a channel of type %s, want none", asked.ChannelType())
 		}
 	}
 	return cert

@@ -19,27 +19,31 @@ func TestOnlyTheServerAnswersKeepAlives(t *testing.T) {
 				t.Parallel()
 				synctest.Test(t, func(t *testing.T) {
 					l := connected(t)
-					user, server := l.runs(false)
+					user, server := l.startCommand(false)
 					atServer, answered := l.requests, make(chan error, 1)
 					if onChannel {
 						atServer = server.requests
 					}
+
 					go func() {
 						var err error
 						if onChannel {
-							_, err = user.SendRequest(name, true, str("payload"))
+							_, err = user.SendRequest(name, true, sshString("payload"))
 						} else {
-							_, _, err = l.user.SendRequest(name, true, str("payload"))
+							_, _, err = l.user.SendRequest(name, true, sshString("payload"))
 						}
 						answered <- err
 					}()
+
 					time.Sleep(time.Hour)
 					if len(answered) > 0 || len(atServer) != 1 {
-						t.Fatalf("%d answers without the server, which has got %d requests", len(answered), len(atServer))
+						t.Fatalf("the user got %d replies before the server answered, and the server got %d requests; want 0 and 1",
+							len(answered), len(atServer))
 					}
+
 					r := <-atServer
 					if r.Type != "keepalive@openssh.com" || len(r.Payload) > 0 {
-						t.Errorf("the server gets %s %q", r.Type, r.Payload)
+						t.Errorf("the server received %s %q, want keepalive@openssh.com without a payload", r.Type, r.Payload)
 					}
 					must.Do(t, r.Reply(false, nil))
 					must.Do(t, <-answered)
@@ -49,8 +53,8 @@ func TestOnlyTheServerAnswersKeepAlives(t *testing.T) {
 	}
 }
 
-// TestUserLeavesASilentServer is what ssh does after ServerAliveCountMax.
-func TestUserLeavesASilentServer(t *testing.T) {
+// The user disconnects while a keep-alive is unanswered, as ssh does after ServerAliveCountMax.
+func TestUserCanDisconnectFromUnresponsiveServer(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		l := connected(t)
@@ -69,12 +73,12 @@ func TestOnlyOpenSSHMustUseGCM(t *testing.T) {
 		"SSH-2.0-Open": ssh.CipherAES128CTR,
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			l := newLink(t)
+			l := newProxiedConn(t)
 			l.client.ClientVersion = version
 			l.client.Ciphers = []string{ssh.CipherChaCha20Poly1305, ssh.CipherAES128CTR, ssh.CipherAES128GCM}
 			must.Do(t, l.connect("deploy"))
 			if got := l.user.Conn.(ssh.AlgorithmsConnMetadata).Algorithms().Read.Cipher; got != want {
-				t.Errorf("%s uses %s, want %s", version, got, want)
+				t.Errorf("cipher negotiated with %s = %s, want %s", version, got, want)
 			}
 		})
 	}

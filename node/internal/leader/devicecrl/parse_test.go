@@ -33,7 +33,8 @@ func newCA(t testing.TB) (*mdm.CA, []resource.DeviceCA) {
 	return ca, cas
 }
 
-// signed is a list of now for an hour, with serial numbers that are out of order, repeated and too long.
+// signed returns a CRL that is valid for an hour from now. Its serial numbers include unsorted, repeated
+// and overlong ones.
 func signed(t testing.TB, ca *mdm.CA, change func(*x509.RevocationList)) []byte {
 	t.Helper()
 	now := time.Now()
@@ -43,6 +44,7 @@ func signed(t testing.TB, ca *mdm.CA, change func(*x509.RevocationList)) []byte 
 		list.RevokedCertificateEntries = append(list.RevokedCertificateEntries,
 			x509.RevocationListEntry{SerialNumber: serial, RevocationTime: now})
 	}
+
 	if change != nil {
 		change(&list)
 	}
@@ -64,6 +66,7 @@ func TestParse(t *testing.T) {
 				Value: value}}
 		})
 	}
+
 	good := signed(t, ca, nil)
 	const partial = "indirect, or covers only"
 	for name, tc := range map[string]struct {
@@ -105,20 +108,21 @@ func TestParse(t *testing.T) {
 			got, err := devicecrl.Parse(tc.data, slices.Concat(others, cas), time.Now())
 			if tc.refusal != "" {
 				if !fault.Is(err, fault.Invalid) || !strings.Contains(err.Error(), tc.refusal) {
-					t.Fatalf("%v, want a refusal with %q", err, tc.refusal)
+					t.Fatalf("Parse: got error %v, want Invalid with %q", err, tc.refusal)
 				}
 				return
 			}
 			if err != nil || got.Record.Ca != cas[0].Fingerprint {
-				t.Fatalf("%v, %v, want a list of %s", got, err, cas[0].Fingerprint)
+				t.Fatalf("Parse = %v, %v; want a CRL of CA %s", got, err, cas[0].Fingerprint)
 			}
 			if diff := cmp.Diff([][]byte{{1, 2}, {0xff}}, got.Record.Serials); diff != "" {
-				t.Error(diff)
+				t.Errorf("serial numbers (-want +got):\n%s", diff)
 			}
 		})
 	}
+
 	if _, err := devicecrl.Parse(signed(t, namesake, nil), cas, time.Now()); err == nil {
-		t.Error("the list of another authority's CA is accepted")
+		t.Error("Parse accepted a CRL from another authority's CA with the same name")
 	}
 }
 
@@ -129,7 +133,7 @@ func FuzzParse(f *testing.F) {
 	f.Fuzz(func(t *testing.T, data []byte) {
 		l, err := devicecrl.Parse(data, cas, time.Now())
 		if err == nil && len(l.Record.Serials) != 2 {
-			t.Errorf("a list that the CA has not signed is accepted: %v", l.Record)
+			t.Errorf("Parse accepted a CRL that the CA did not sign: %v", l.Record)
 		}
 	})
 }
@@ -146,7 +150,7 @@ func FuzzExtensions(f *testing.F) {
 				l.ExtraExtensions = []pkix.Extension{{Id: asn1.ObjectIdentifier{2, 5, 29, id}, Value: value}}
 			}), cas, time.Now())
 			if err == nil && (id == freshest && len(l.DeltaURLs) == 0 || id == delta && l.BaseNumber == nil) {
-				t.Errorf("a list with extension %d passes as complete", id)
+				t.Errorf("a CRL with extension %d is parsed as a complete CRL, want its delta information or an error", id)
 			}
 		}
 	})

@@ -12,7 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-func TestAffectedRoutesIncludeThoseWithAForbid(t *testing.T) {
+func TestAffectedRoutesIncludeDeviceRequirementInForbidPolicy(t *testing.T) {
 	t.Parallel()
 	docs := must.Get(resource.Parse("mesh.yaml", fmt.Appendf(nil, `
 {kind: Settings, name: mesh, issuer: 'https://auth.example.com', sign_in_host: auth.example.com,
@@ -28,6 +28,6 @@ func TestAffectedRoutesIncludeThoseWithAForbid(t *testing.T) {
 
 	view := &state.View{Config: must.Get(resource.Compile(docs, nil))}
 	if got := routesRequiring(view, "laptops"); !slices.Equal(got, []string{"docs"}) {
-		t.Errorf("affected routes: %q", got)
+		t.Errorf("routes that require the device authority = %q, want [docs]", got)
 	}
 }

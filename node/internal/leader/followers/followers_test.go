@@ -12,7 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-func TestRecipient(t *testing.T) {
+func TestRecipientIsKeyHolderOnlyForRotationSteps(t *testing.T) {
 	t.Parallel()
 	const holder, everybody = "n-holder", ""
 	proxy := keyring.Node{ID: holder, State: keyring.NodeActive, Roles: []keyring.Role{keyring.RoleProxy}}
@@ -57,7 +57,7 @@ func TestRecipient(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			if got := followers.Recipient(test.write.Key, test.write.Value); got != test.want {
-				t.Errorf("got %q, want %q", got, test.want)
+				t.Errorf("Recipient = %q, want %q (empty means all followers)", got, test.want)
 			}
 		})
 	}

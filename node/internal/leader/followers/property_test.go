@@ -17,8 +17,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// Each proxy follows a random history, and catches up from time to time. It must then decide as it would with
-// the full state.
+// Each proxy follows a random history through the filter, and catches up from time to time. It must then
+// make the same decisions as it would with the full state.
 func TestFilteredViewDecidesLikeFullState(t *testing.T) {
 	t.Parallel()
 	for seed := range uint64(4) {
@@ -42,7 +42,7 @@ func TestFilteredViewDecidesLikeFullState(t *testing.T) {
 				want, got := h.decide(p, h.view, tokens), h.decide(p, filtered, tokens)
 				trimmed := cmpopts.IgnoreFields(keyring.SigningKey{}, "Region", "ProvisioningKey")
 				if diff := cmp.Diff(want, got, trimmed); diff != "" {
-					t.Fatalf("%s at %s (-full +filtered):\n%s", p.id, h.revision(), diff)
+					t.Fatalf("decisions of proxy %s at revision %s differ (-full +filtered):\n%s", p.id, h.revision(), diff)
 				}
 				for kid := range tokens {
 					key := filtered.Keyring.SigningKeys[kid]
@@ -51,7 +51,7 @@ func TestFilteredViewDecidesLikeFullState(t *testing.T) {
 			}
 
 			if !differed {
-				t.Error("no token was checked against a record that the filter had left outdated")
+				t.Error("no token was checked against a record that the filter left outdated, so this seed does not exercise the filter")
 			}
 		})
 	}
@@ -87,7 +87,8 @@ func (h *history) signIn(p *proxy, view *state.View) (string, *session.Session, 
 		session.Grant{ID: "session-of-ana", Identity: identity.Identity{Subject: "okta/ana", AuthTime: start}})
 }
 
-// decisions is what a proxy concludes from a view. Outcomes are error texts, so the reasons must agree too.
+// decisions holds the conclusions that a proxy draws from a view. Outcomes are error texts, so the reasons
+// must match too.
 type decisions struct {
 	NewToken        string // signatures are deterministic
 	OwnKeys         []*keyring.SigningKey
@@ -95,7 +96,7 @@ type decisions struct {
 	Accepts, Renews map[string]string // by kid
 	Nodes           map[string]nodeFacts
 	AsksUnspecified bool
-	Denials         []keyring.Denial // reported to a restore
+	Denials         []keyring.Denial // the denials that the proxy would report after a restore
 }
 
 type nodeFacts struct {
@@ -104,7 +105,7 @@ type nodeFacts struct {
 	Lacks                           []string
 }
 
-// featuresThatFollowersRead are the names that proxies and aggregators of 0.6 look for.
+// featuresThatFollowersRead lists the node features that proxies and aggregators of release 0.6 check for.
 var featuresThatFollowersRead = []string{feature.AuditLogEnd, feature.Entrance, feature.Relay,
 	feature.OfflineSignIns, feature.PartialGroups, feature.StrictGroupsDigest}
 

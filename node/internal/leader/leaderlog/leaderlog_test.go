@@ -15,14 +15,14 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/leader/leaderlog"
 )
 
-// phase is what the storage engine reports for some time.
+// phase is the leader and error that the storage engine reports for a period of time.
 type phase struct {
 	leader string
 	err    error
 	lasts  time.Duration
 }
 
-func TestWatcher(t *testing.T) {
+func TestWatcherLogsElectionsAndQuorumLoss(t *testing.T) {
 	t.Parallel()
 	const (
 		electedA = `level=INFO msg="leader elected" leader=ctl-a peer=a peer_region=eu`

@@ -12,7 +12,7 @@ import (
 
 func revision(index int) store.Revision { return store.Revision{Epoch: 1, Index: uint64(index)} }
 
-// receipts returns entries at the revisions 1 to count, newest first.
+// receipts returns count entries of the given size, at revisions 1 to count, newest first.
 func receipts(count, size int) (out []store.Entry) {
 	value := make([]byte, size)
 	for i := count; i > 0; i-- {
@@ -39,12 +39,12 @@ func TestNewLeaderGivesReceiptsAFullLifetime(t *testing.T) {
 	} {
 		got := expiry.Due(receipts(step.stored, 1), revision(step.stored), step.term, start.Add(step.after))
 		if !slices.Equal(got, step.want) {
-			t.Errorf("after %s: %v are due, want %v", step.after, got, step.want)
+			t.Errorf("receipts due after %s = %v, want %v", step.after, got, step.want)
 		}
 	}
 }
 
-func TestOldestReceiptsMakeRoom(t *testing.T) {
+func TestOldestReceiptsAreEvictedOverLimit(t *testing.T) {
 	t.Parallel()
 
 	for name, tc := range map[string]struct{ count, size, left int }{
@@ -54,7 +54,7 @@ func TestOldestReceiptsMakeRoom(t *testing.T) {
 	} {
 		due := new(receipt.Expiry).Due(receipts(tc.count, tc.size), revision(tc.count), 1, time.Now())
 		if tc.count-len(due) != tc.left || len(due) > 0 && due[0] != "1" {
-			t.Errorf("%s: %d are left, want the newest %d", name, tc.count-len(due), tc.left)
+			t.Errorf("%s: %d receipts remain, want the newest %d", name, tc.count-len(due), tc.left)
 		}
 	}
 }

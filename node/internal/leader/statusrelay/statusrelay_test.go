@@ -23,7 +23,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// follower is the environment of a Relay. Its view is one commit behind the leader's.
+// follower fakes the dependencies of a Relay on a follower node. Its view is one commit behind the
+// leader's.
 type follower struct {
 	grpc.ClientConnInterface
 
@@ -33,7 +34,7 @@ type follower struct {
 	leaderDelay   time.Duration
 	dropsPackets  bool
 	lags          bool
-	commitRevokes bool // the missing commit revokes the caller
+	commitRevokes bool // the commit that the follower has not yet applied revokes the caller
 
 	caughtUp bool
 }
@@ -84,7 +85,7 @@ func (f *follower) relay() *statusrelay.Relay {
 	})
 }
 
-func TestFollowerAnswer(t *testing.T) {
+func TestFollowerRelaysStatusOrFallsBackWithoutLeader(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		follower follower
@@ -112,7 +113,7 @@ func TestFollowerAnswer(t *testing.T) {
 					"denied":   fault.Is(err, fault.Denied),
 				}
 				if took := time.Since(began); !is[tc.want] || took != tc.after {
-					t.Errorf("got %v, %v after %s, want %s after %s", s, err, took, tc.want, tc.after)
+					t.Errorf("Status = %v, %v after %s, want outcome %q after %s", s, err, took, tc.want, tc.after)
 				}
 			})
 		})
@@ -144,7 +145,7 @@ func TestPartialStatusSelectsNodes(t *testing.T) {
 			got += fmt.Sprintf(", %s %d", r.Name, r.Nodes)
 		}
 		if got != want {
-			t.Errorf("%v: got %s, want %s", req, got, want)
+			t.Errorf("Status(%v): nodes = %s, want %s", req, got, want)
 		}
 	}
 }

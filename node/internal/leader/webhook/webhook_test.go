@@ -21,16 +21,19 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-type secret string
+type fixedSecret string
 
-func (s secret) Open(*keyring.Snapshot, string, string) ([]byte, error) { return []byte(s + "\n"), nil }
+func (s fixedSecret) Open(*keyring.Snapshot, string, string) ([]byte, error) {
+	return []byte(s + "\n"), nil
+}
 
-func TestMessages(t *testing.T) {
+func TestMessageFormatsForSlackAndTeams(t *testing.T) {
 	t.Parallel()
 	const link = "https://auth.example.com:8443/.iapmesh/requests/1f"
 	slack := func(text string) string {
 		return `{"text": "` + text + ` Show the request: ` + link + `", "mrkdwn": false, "unfurl_links": false}`
 	}
+
 	for name, tc := range map[string]struct {
 		format, email string
 		selfApproved  bool
@@ -55,6 +58,7 @@ func TestMessages(t *testing.T) {
 			settings := &resource.Settings{SignInHost: "auth.example.com", Issuer: "https://auth.example.com:8443"}
 			m := &iapmeshv1.WebhookMessage{RequestId: "1f", Group: "root", Requester: cmp.Or(tc.email, "okta/7"),
 				Emergency: tc.selfApproved, AskedAt: state.Stamp(now.Add(-tc.age))}
+
 			var got, want any
 			if err := json.Unmarshal(message(tc.format, settings, m, now), &got); err != nil {
 				t.Fatal(err)
@@ -63,13 +67,13 @@ func TestMessages(t *testing.T) {
 				t.Fatal(err)
 			}
 			if diff := gocmp.Diff(want, got); diff != "" {
-				t.Error(diff)
+				t.Errorf("message (-want +got):\n%s", diff)
 			}
 		})
 	}
 }
 
-func TestResultHasNoPartOfTheURL(t *testing.T) {
+func TestFailureReasonDoesNotLeakWebhookURL(t *testing.T) {
 	t.Parallel()
 	handler := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		switch {
@@ -83,6 +87,7 @@ func TestResultHasNoPartOfTheURL(t *testing.T) {
 			http.Error(w, "no "+r.URL.String()+" at "+r.Host, http.StatusNotFound)
 		}
 	})
+
 	chat, untrusted := httptest.NewServer(handler), httptest.NewTLSServer(handler)
 	t.Cleanup(chat.Close)
 	t.Cleanup(untrusted.Close)
@@ -90,6 +95,7 @@ func TestResultHasNoPartOfTheURL(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	const noURL = "the secret chat is not a URL that begins with https://"
 	for address, want := range map[string]string{
 		chat.URL + "/T0PSECRET":          `it answers with the status 404 and the reason "no [URL] at [URL]"`,
@@ -103,9 +109,9 @@ func TestResultHasNoPartOfTheURL(t *testing.T) {
 		"https:///T0PSECRET":                                                  noURL,
 		strings.Replace(chat.URL, "127.0.0.1", "localhost", 1) + "/T0PSECRET": noURL,
 	} {
-		to := open(secret(address), nil, resource.Webhook{Secret: "chat"})
+		to := open(fixedSecret(address), nil, resource.Webhook{Secret: "chat"})
 		if got := to.post(t.Context(), client, nil, time.Now).reason; got != want {
-			t.Errorf("%s: %s, want %s", address, got, want)
+			t.Errorf("post to %s: failure reason = %q, want %q", address, got, want)
 		}
 	}
 }
@@ -116,7 +122,7 @@ const (
 		"?api-version=2016-06-01&sv=1.0&sig=T0P%2BSECRET_Xq7"
 )
 
-func TestReceiverText(t *testing.T) {
+func TestReceiverTextIsSanitizedAndRedactsURL(t *testing.T) {
 	t.Parallel()
 	for _, tc := range []struct{ address, body, want string }{
 		{slackURL, "channel_is_archived\n", "channel_is_archived"},
@@ -132,7 +138,7 @@ func TestReceiverText(t *testing.T) {
 		{teamsURL, `{"bad":"T0P+SECRET_Xq7"}`, "bad : [URL]"},
 	} {
 		if got := receiverText([]byte(tc.body), tc.address); got != tc.want {
-			t.Errorf("%.80q: %q, want %q", tc.body, got, tc.want)
+			t.Errorf("receiverText(%.80q) = %q, want %q", tc.body, got, tc.want)
 		}
 	}
 }
@@ -144,7 +150,7 @@ func FuzzReceiverText(f *testing.F) {
 		text := receiverText(body, slackURL)
 		if len(text) > maxReason+len("…") || !utf8.ValidString(text) || strings.Contains(text, "T0PSECRET") ||
 			strings.ContainsFunc(text, func(r rune) bool { return !unicode.IsPrint(r) }) {
-			t.Errorf("%q", text)
+			t.Errorf("receiverText = %q, want printable UTF-8 within maxReason and without the URL's secret", text)
 		}
 	})
 }
@@ -165,7 +171,7 @@ func TestRetryAfter(t *testing.T) {
 		{in(-9 * time.Minute), in(-10 * time.Minute), time.Minute}, // the receiver's clock is behind
 	} {
 		if got := retryAfter(http.Header{"Retry-After": {tc.value}, "Date": {tc.date}}, now); got != tc.want {
-			t.Errorf("%q at %q: %s, want %s", tc.value, tc.date, got, tc.want)
+			t.Errorf("retryAfter with Retry-After %q and Date %q = %s, want %s", tc.value, tc.date, got, tc.want)
 		}
 	}
 }

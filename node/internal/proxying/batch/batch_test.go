@@ -19,17 +19,17 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/proxying/batch"
 )
 
-// one is a listener that has this connection for everybody.
-type one struct {
+// singleConnListener returns the same connection from every Accept.
+type singleConnListener struct {
 	net.Listener
 	conn net.Conn
 }
 
-func (o one) Accept() (net.Conn, error) { return o.conn, nil }
+func (o singleConnListener) Accept() (net.Conn, error) { return o.conn, nil }
 
 func wrap(t *testing.T, c net.Conn) *batch.Conn {
 	t.Helper()
-	wrapped, err := (&batch.Listener{Listener: one{conn: c}}).Accept()
+	wrapped, err := (&batch.Listener{Listener: singleConnListener{conn: c}}).Accept()
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -37,7 +37,7 @@ func wrap(t *testing.T, c net.Conn) *batch.Conn {
 	return wrapped.(*batch.Conn)
 }
 
-// pipe returns a connection whose other end takes only what the test reads.
+// pipe returns both ends of an unbuffered connection, so a write completes only when the test reads it.
 func pipe(t *testing.T) (*batch.Conn, net.Conn) {
 	t.Helper()
 	ours, theirs := net.Pipe()
@@ -45,11 +45,12 @@ func pipe(t *testing.T) (*batch.Conn, net.Conn) {
 	return wrap(t, ours), theirs
 }
 
-func TestEverythingArrivesInOrderWithoutAFurtherWrite(t *testing.T) {
+func TestAllBytesArriveInOrderWithoutFlush(t *testing.T) {
 	t.Parallel()
 	c, theirs := pipe(t)
 	want := make([]byte, 4<<20)
 	rand.Read(want)
+
 	go func() {
 		for rest := bytes.Clone(want); len(rest) > 0; {
 			if mathrand.N(20) == 0 {
@@ -61,33 +62,34 @@ func TestEverythingArrivesInOrderWithoutAFurtherWrite(t *testing.T) {
 			if n, err := c.Write(part); n != len(part) || err != nil {
 				theirs.Close()
 			}
-			clear(part) // it is the caller's again
+			clear(part) // the caller may reuse the buffer after Write returns
 			rest = rest[len(part):]
 		}
 	}()
+
 	got := make([]byte, len(want))
 	if _, err := io.ReadFull(theirs, got); err != nil || !bytes.Equal(got, want) {
-		t.Errorf("other bytes have arrived: %v", err)
+		t.Errorf("the received bytes differ from the written bytes (read error %v)", err)
 	}
 }
 
-// counted takes everything, and counts the calls.
-type counted struct {
+// countingConn discards all writes and counts the Write calls.
+type countingConn struct {
 	net.Conn
 	calls atomic.Int64
 }
 
-func (c *counted) Write(b []byte) (int, error) {
+func (c *countingConn) Write(b []byte) (int, error) {
 	c.calls.Add(1)
 	return len(b), nil
 }
 
-func (*counted) Close() error { return nil }
+func (*countingConn) Close() error { return nil }
 
-func TestWritesAreSentTogetherOnlyAfterBegin(t *testing.T) {
+func TestWritesAreBatchedOnlyAfterBegin(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		to := &counted{}
+		to := &countingConn{}
 		c := wrap(t, to)
 		const writes = 10_000
 		calls := func() int64 {
@@ -97,20 +99,23 @@ func TestWritesAreSentTogetherOnlyAfterBegin(t *testing.T) {
 			synctest.Wait()
 			return to.calls.Swap(0)
 		}
+
 		if n := calls(); n != writes {
-			t.Errorf("%d calls before Begin", n)
+			t.Errorf("writes to the underlying connection before Begin = %d, want %d", n, writes)
 		}
+
 		c.Begin()
 		if n := calls(); n == 0 || n > writes/2 {
-			t.Errorf("%d calls after Begin", n)
+			t.Errorf("writes to the underlying connection after Begin = %d, want at least 1 and at most half of %d", n, writes)
 		}
 	})
 }
 
-func TestLittleIsKeptForAClientThatDoesNotRead(t *testing.T) {
+func TestBufferIsBoundedWhenClientDoesNotRead(t *testing.T) {
 	t.Parallel()
 	c, theirs := pipe(t)
 	c.Begin()
+
 	taken := make(chan int)
 	go func() {
 		total := 0
@@ -121,42 +126,46 @@ func TestLittleIsKeptForAClientThatDoesNotRead(t *testing.T) {
 		}
 		taken <- total
 	}()
+
 	if _, err := theirs.Read(make([]byte, 1)); err != nil {
 		t.Fatal(err)
 	}
-	c.Close() // which must end the write that waits
+	c.Close() // must unblock the pending write
 	if total := <-taken; total > 64<<10 {
-		t.Errorf("%d bytes were taken", total)
+		t.Errorf("Write accepted %d bytes for a client that does not read, want at most 64 KiB", total)
 	}
 }
 
-// If a later write succeeded, the other end would get a stream with a hole.
-func TestNothingFollowsBytesThatWereLost(t *testing.T) {
+// If a write succeeded after earlier bytes were lost, the peer would receive a stream with a gap.
+func TestWritesKeepFailingAfterBytesWereLost(t *testing.T) {
 	t.Parallel()
 	c, theirs := pipe(t)
 	c.Begin()
 	if _, err := c.Write([]byte("lost")); err != nil {
 		t.Fatal(err)
 	}
+
 	_ = c.SetDeadline(time.Now())
 	if _, err := c.Write([]byte("late")); !errors.Is(err, os.ErrDeadlineExceeded) {
-		t.Errorf("after the deadline: %v", err)
+		t.Errorf("Write after the deadline: got error %v, want ErrDeadlineExceeded", err)
 	}
+
 	_ = c.SetDeadline(time.Time{})
 	go func() { _, _ = io.Copy(io.Discard, theirs) }()
 	for range 2 {
 		if _, err := c.Write([]byte("next")); !errors.Is(err, os.ErrDeadlineExceeded) {
-			t.Errorf("without a deadline: %v", err)
+			t.Errorf("Write after clearing the deadline: got error %v, want it to keep failing with ErrDeadlineExceeded", err)
 		}
 		c.Begin()
 	}
 }
 
-// This depends on how crypto/tls closes a connection.
-func TestTLSLosesNothingWhenItCloses(t *testing.T) {
+// Delivering the buffered data on Close depends on how crypto/tls closes a connection.
+func TestTLSCloseDeliversBufferedData(t *testing.T) {
 	t.Parallel()
-	example := httptest.NewTLSServer(nil) // for its certificate
+	example := httptest.NewTLSServer(nil) // only its certificate is used
 	example.Close()
+
 	synctest.Test(t, func(t *testing.T) {
 		c, theirs := pipe(t)
 		go func() {
@@ -167,14 +176,15 @@ func TestTLSLosesNothingWhenItCloses(t *testing.T) {
 				_, _ = io.WriteString(server, "the last words")
 			}
 		}()
+
 		got, err := io.ReadAll(tls.Client(theirs, &tls.Config{InsecureSkipVerify: true}))
 		if string(got) != "the last words" || err != nil {
-			t.Errorf("%q, %v", got, err)
+			t.Errorf("the client read %q, %v; want \"the last words\" and no error", got, err)
 		}
 	})
 }
 
-func TestCorkedWritesLeaveTogetherAndInOrder(t *testing.T) {
+func TestCorkedWritesAreSentTogetherAndInOrder(t *testing.T) {
 	t.Parallel()
 	c, theirs := pipe(t)
 	go func() {

@@ -20,6 +20,7 @@ func backlogOfOne(t *testing.T) (*drain.Listener, net.Conn) {
 	}
 	l := drain.NewListener(tcp)
 	t.Cleanup(func() { l.Close() })
+
 	client, err := new(net.Dialer).DialContext(t.Context(), "tcp", l.Addr().String())
 	if err != nil {
 		t.Fatal(err)
@@ -31,10 +32,11 @@ func backlogOfOne(t *testing.T) (*drain.Listener, net.Conn) {
 	return l, client
 }
 
-func TestAConnectionInTheBacklogIsStillAccepted(t *testing.T) {
+func TestBacklogIsStillAcceptedAfterStopAccepting(t *testing.T) {
 	t.Parallel()
 	l, client := backlogOfOne(t)
 	drain.StopAccepting(l)
+
 	c, err := l.Accept()
 	if err != nil {
 		t.Fatal(err)
@@ -42,20 +44,21 @@ func TestAConnectionInTheBacklogIsStillAccepted(t *testing.T) {
 	defer c.Close()
 	client.Close()
 	if got, err := io.ReadAll(c); string(got) != "an order" || err != nil {
-		t.Errorf("read %q, %v", got, err)
+		t.Errorf("read %q, %v from the accepted connection; want \"an order\"", got, err)
 	}
+
 	if _, err := l.Accept(); !errors.Is(err, net.ErrClosed) {
-		t.Errorf("after the backlog: %v", err)
+		t.Errorf("Accept after the backlog is empty: got error %v, want ErrClosed", err)
 	}
 }
 
-func TestCloseEndsTheBacklog(t *testing.T) {
+func TestCloseDropsConnectionsInBacklog(t *testing.T) {
 	t.Parallel()
 	l, client := backlogOfOne(t)
 	drain.StopAccepting(l)
 	l.Close()
 	_ = client.SetReadDeadline(time.Now().Add(time.Minute))
 	if _, err := client.Read(make([]byte, 1)); err == nil || errors.Is(err, os.ErrDeadlineExceeded) {
-		t.Errorf("the connection is still open: %v", err)
+		t.Errorf("Read after Close: got error %v, want the connection closed", err)
 	}
 }

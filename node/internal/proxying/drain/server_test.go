@@ -15,14 +15,14 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/proxying/drain"
 )
 
-// pipes is a listener in memory, so that the time of a synctest bubble passes.
-type pipes struct {
+// pipeListener is an in-memory listener, which lets the fake time of a synctest bubble advance.
+type pipeListener struct {
 	conns  chan net.Conn
 	closed chan struct{}
 	once   sync.Once
 }
 
-func (p *pipes) Accept() (net.Conn, error) {
+func (p *pipeListener) Accept() (net.Conn, error) {
 	select {
 	case c := <-p.conns:
 		return c, nil
@@ -31,18 +31,20 @@ func (p *pipes) Accept() (net.Conn, error) {
 	}
 }
 
-func (p *pipes) Close() error {
+func (p *pipeListener) Close() error {
 	p.once.Do(func() { close(p.closed) })
 	return nil
 }
 
-func (*pipes) Addr() net.Addr { return &net.UnixAddr{Name: "pipe"} }
+func (*pipeListener) Addr() net.Addr { return &net.UnixAddr{Name: "pipe"} }
 
-// get sends a request. The server begins its answer at once, and ends it after the duration.
+// get sends a request and reads the response. The server starts the response immediately and finishes it
+// after takes.
 func get(c net.Conn, takes time.Duration) error {
 	if _, err := io.WriteString(c, "GET /"+takes.String()+" HTTP/1.1\r\nHost: a\r\n\r\n"); err != nil {
 		return err
 	}
+
 	res, err := http.ReadResponse(bufio.NewReader(c), nil)
 	if err != nil {
 		return err
@@ -52,15 +54,15 @@ func get(c net.Conn, takes time.Duration) error {
 	return err
 }
 
-func TestHowLongAServerWaits(t *testing.T) {
+func TestDrainWaitsForRequestsAndIdleConnections(t *testing.T) {
 	t.Parallel()
 	const s = time.Second
-	// A step is a pause of the client, and then a request that takes so long.
+	// In each step, the client pauses and then sends a request with the given duration.
 	type step struct{ pause, takes time.Duration }
 	for name, tc := range map[string]struct {
-		steps []step // the first one begins before the server drains
+		steps []step // the first step starts before the server drains
 		idle  time.Duration
-		want  time.Duration // until it has stopped
+		want  time.Duration // time until the server has stopped
 		cut   bool
 	}{
 		"an idle connection":                 {steps: []step{{}}, idle: 3 * s, want: 3 * s},
@@ -73,7 +75,7 @@ func TestHowLongAServerWaits(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
-				l := &pipes{conns: make(chan net.Conn), closed: make(chan struct{})}
+				l := &pipeListener{conns: make(chan net.Conn), closed: make(chan struct{})}
 				requests, cut := context.WithCancel(t.Context())
 				defer cut()
 				plain := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -85,10 +87,12 @@ func TestHowLongAServerWaits(t *testing.T) {
 						panic(http.ErrAbortHandler)
 					}
 				})}
+
 				server := drain.New(plain, l)
 				running, stop := context.WithCancel(t.Context())
 				stopped, answered := make(chan error), make(chan error, 1)
 				go func() { stopped <- server.Run(running, func() error { return plain.Serve(l) }, cut) }()
+
 				client, accepted := net.Pipe()
 				defer client.Close()
 				l.conns <- accepted
@@ -106,10 +110,10 @@ func TestHowLongAServerWaits(t *testing.T) {
 				server.Drain(t.Context(), tc.idle)
 				stop()
 				if err := <-stopped; err != nil {
-					t.Error(err)
+					t.Errorf("Run failed: %v", err)
 				}
 				if took := time.Since(began); took < tc.want || took > tc.want+s/10 {
-					t.Errorf("it has stopped after %s, want %s", took, tc.want)
+					t.Errorf("the server stopped after %s, want %s", took, tc.want)
 				}
 				if err := <-answered; (err != nil) != tc.cut {
 					t.Errorf("the client got the error %v; want one: %v", err, tc.cut)
@@ -122,8 +126,8 @@ func TestHowLongAServerWaits(t *testing.T) {
 func TestRunReturnsTheErrorOfItsListener(t *testing.T) {
 	t.Parallel()
 	broken := errors.New("broken")
-	server := drain.New(&http.Server{}, &pipes{closed: make(chan struct{})})
+	server := drain.New(&http.Server{}, &pipeListener{closed: make(chan struct{})})
 	if err := server.Run(t.Context(), func() error { return broken }, func() {}); !errors.Is(err, broken) {
-		t.Errorf("got %v", err)
+		t.Errorf("Run: got error %v, want %v", err, broken)
 	}
 }

@@ -24,7 +24,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// sizedLog is a spool of 80 MiB that keeps nothing.
+// sizedLog is a fake spool that reports a capacity of 80 MiB and stores nothing.
 type sizedLog struct{}
 
 func (sizedLog) MaxBytes() int64    { return 80 << 20 }
@@ -35,7 +35,7 @@ func (sizedLog) Append(r *audit.Record) (spool.Ticket, error) {
 	return spool.Ticket{}, errors.New(r.Reason)
 }
 
-func TestEachUserHasOneBudget(t *testing.T) {
+func TestSpendBudgetIsSharedPerUser(t *testing.T) {
 	t.Parallel()
 	docs, err := resource.Parse("mesh.yaml", []byte(`{kind: Settings, name: mesh, issuer: "https://auth.example.com", sign_in_host: auth.example.com}
 ---
@@ -45,19 +45,22 @@ func TestEachUserHasOneBudget(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	config, err := resource.Compile(docs, nil)
 	if err != nil {
 		t.Fatal(err)
 	}
 	view := &state.View{Config: config, Keyring: keyring.NewSnapshot(revision.Revision{}, keyring.Contents{})}
+
 	synctest.Test(t, func(t *testing.T) {
 		g := gate.New(gate.Config{
 			View: func() *state.View { return view }, Spool: sizedLog{}, Live: session.NewLive(session.LiveConfig{}),
 			Age: func() (time.Duration, bool) { return 0, true }, Decided: prometheus.ObserverFunc(func(float64) {}),
 			Now: time.Now, Region: "eu",
 		})
+
 		var waits []time.Duration
-		spends := func(user string, mebibytes int) { // in a new request
+		spends := func(user string, mebibytes int) { // each call uses a new request
 			caller := gate.Caller{Source: netip.MustParseAddr("192.0.2.1")}
 			if user != "" {
 				caller.Session = &session.Session{Identity: identity.Identity{Subject: "okta/" + user}}
@@ -70,6 +73,7 @@ func TestEachUserHasOneBudget(t *testing.T) {
 			defer p.Close(gate.Outcome{})
 			waits = append(waits, p.Spend(mebibytes<<20))
 		}
+
 		spends("ana", 10)
 		spends("ana", 3)
 		spends("bob", 10)
@@ -80,17 +84,19 @@ func TestEachUserHasOneBudget(t *testing.T) {
 		spends("ana", 1)
 		time.Sleep(time.Hour)
 		spends("ana", 11)
+
 		if got, want := fmt.Sprint(waits), "[0s 3s 0s 2s 0s 3m20s 1m21s 1s]"; got != want {
-			t.Errorf("waits %s, want %s", got, want)
+			t.Errorf("waits returned by Spend = %s, want %s", got, want)
 		}
 	})
 }
 
-func TestManyEventsDoNotFillTheMemoryOfTheSpool(t *testing.T) {
+func TestRecordWaitsForSyncAfter1024Events(t *testing.T) {
 	t.Parallel()
-	p, log := admitEvents(t, "", true, time.Millisecond) // and nothing writes
+	p, log := admitEvents(t, "", true, time.Millisecond) // the spool is not started, so nothing is synced
 	err := p.Record(slices.Repeat([]gate.Event{outputEvent(strings.Repeat("a", 100))}, 1500)...)
 	if err == nil || len(log.records) != 1+1024 {
-		t.Errorf("%d records were appended before the first sync: %v", len(log.records), err)
+		t.Errorf("%d records were appended without a sync (error %v), want the decision plus 1024 events, and an error",
+			len(log.records), err)
 	}
 }

@@ -24,7 +24,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// eventLog is a spool that remembers what it gets. It writes only after run.
+// eventLog is a spool that keeps a copy of every appended record. It writes to disk only after run is
+// called.
 type eventLog struct {
 	*spool.Spool
 	run      func()
@@ -53,7 +54,7 @@ type noRules struct{ gate.Protocol }
 func (noRules) Check(*resource.Route) error { return nil }
 func (noRules) Interrupt()                  {}
 
-// admitEvents admits a request to a route with these settings of audit.
+// admitEvents admits a request to a route with the given audit settings.
 func admitEvents(t *testing.T, settings string, forwarded bool, wait time.Duration) (*gate.Permit, *eventLog) {
 	t.Helper()
 	docs, err := resource.Parse("mesh.yaml", []byte("{kind: Route, name: a, hosts: [a.example.com], mcp: {}, "+
@@ -65,6 +66,7 @@ func admitEvents(t *testing.T, settings string, forwarded bool, wait time.Durati
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	s, err := spool.Open(spool.Config{Dir: t.TempDir(), Node: "n", Mesh: "m", SegmentBytes: 512 << 10,
 		Signer: audit.SignWith(ed25519.NewKeyFromSeed(make([]byte, ed25519.SeedSize)))})
 	if err != nil {
@@ -75,9 +77,11 @@ func admitEvents(t *testing.T, settings string, forwarded bool, wait time.Durati
 		running.Wait()
 		_ = s.Close()
 	})
+
 	log := &eventLog{Spool: s, run: func() { running.Go(func() { _ = s.Run(t.Context()) }) }}
 	view := &state.View{Config: config, Keyring: keyring.NewSnapshot(revision.Revision{}, keyring.Contents{
 		Nodes: map[string]*keyring.Node{"n": {ID: "n", ProvisioningKey: "key"}}})}
+
 	p, err := gate.New(gate.Config{
 		Node: "n", Region: "eu", View: func() *state.View { return view }, Spool: log, RecordWait: wait,
 		Age: func() (time.Duration, bool) { return 0, true }, Live: session.NewLive(session.LiveConfig{}),
@@ -98,24 +102,26 @@ func outputEvent(text string) gate.Event {
 	return gate.Event{Detail: map[string]string{audit.DetailEvent: audit.EventOutput}, Content: []byte(text)}
 }
 
-func TestTheOutcomeCountsWhatWasDone(t *testing.T) {
+func TestOutcomeCountsShellsCommandsAndStatements(t *testing.T) {
 	t.Parallel()
 	p, log := admitEvents(t, "", true, 2*time.Minute)
 	log.run()
+
 	for _, e := range [][2]string{{"shell"}, {"command"}, {"command", "1/2"}, {"command", "2/2"}, {"exit"},
 		{"statement"}, {"more"}, {"result"}} {
 		if err := p.Record(gate.Event{Detail: map[string]string{audit.DetailEvent: e[0], "part": e[1]}}); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	p.Close(gate.Outcome{Status: 101})
 	want := map[string]string{"shells": "1", "commands": "2", "statements": "1"}
 	if end := log.records[len(log.records)-1]; !maps.Equal(end.Detail, want) {
-		t.Errorf("the outcome has %v, want %v", end.Detail, want)
+		t.Errorf("details of the outcome record = %v, want %v", end.Detail, want)
 	}
 }
 
-func TestEvents(t *testing.T) {
+func TestEventRecordingFollowsAuditSettingsAndSpoolFullness(t *testing.T) {
 	t.Parallel()
 	for name, c := range map[string]struct {
 		settings        string
@@ -137,37 +143,41 @@ func TestEvents(t *testing.T) {
 			p, log := admitEvents(t, c.settings, !c.otherNode, 2*time.Minute)
 			log.run()
 			log.fullness = c.fullness
+
 			err := p.Record(outputEvent("a" + strings.Repeat("b", c.size)))
 			if errors.Is(err, gate.ErrNotRecorded) != c.refuse || err != nil && !c.refuse {
-				t.Fatal(err)
+				t.Fatalf("Record: got error %v, want ErrNotRecorded = %v", err, c.refuse)
 			}
+
 			if len(log.records) != 1+c.events || log.records[0].Kind != audit.KindDecision || log.gaps != c.gaps {
-				t.Fatalf("%d gaps, and %+v", log.gaps, log.records)
+				t.Fatalf("got %d gaps and the records %+v, want %v gaps, and the decision followed by %v events",
+					log.gaps, log.records, c.gaps, c.events)
 			}
 			for _, r := range log.records[1:] {
 				if !r.IsEvent() || r.RequestID != "request" || r.Route != "a" || r.Actor.ProvisioningKey != "key" ||
 					!r.DecisionID.IsZero() || (r.Content != nil) != c.content {
-					t.Errorf("%+v", r)
+					t.Errorf("event record = %+v, want the request's ID, route and key, no decision ID, and content only if enabled",
+						r)
 				}
 			}
 		})
 	}
 }
 
-func TestAnEventWaitsForTheDisk(t *testing.T) {
+func TestUnsyncedEventCountsAsGapWhenServingOnFailure(t *testing.T) {
 	t.Parallel()
-	p, log := admitEvents(t, "content: true, on_failure: serve", true, time.Millisecond) // and nothing writes
+	p, log := admitEvents(t, "content: true, on_failure: serve", true, time.Millisecond) // the spool is not started, so nothing is synced
 	if err := p.Record(outputEvent("a")); err != nil || log.gaps != 2 {
-		t.Errorf("%v; %d gaps, want those of the decision and of the event", err, log.gaps)
+		t.Errorf("Record returned %v with %d gaps, want no error and 2 gaps: the decision and the event", err, log.gaps)
 	}
 }
 
-func TestAnonymousEventsStopAtTheShare(t *testing.T) {
+func TestAnonymousEventsAreRefusedWhenShareIsUsedUp(t *testing.T) {
 	t.Parallel()
 	p, log := admitEvents(t, "content: true", true, 2*time.Minute)
 	log.run()
 	log.share = errors.New("used up")
 	if err := p.Record(outputEvent("a")); !errors.Is(err, gate.ErrNotRecorded) || len(log.records) != 1 {
-		t.Errorf("%v, with the records %+v; want only the decision", err, log.records)
+		t.Errorf("Record returned %v with the records %+v, want ErrNotRecorded and only the decision", err, log.records)
 	}
 }

@@ -36,8 +36,8 @@ func TestWarnOfExpiry(t *testing.T) {
 	const minute = time.Minute
 	for name, tc := range map[string]struct {
 		allowed     string
-		root, other time.Duration // when the memberships end
-		extendAt    time.Duration // then root is extended to 20 minutes; zero: never
+		root, other time.Duration // when the memberships of the two groups end
+		extendAt    time.Duration // when the root membership is extended to 20 minutes; zero for never
 		want        []string
 	}{
 		"five minutes before":    {"temporary/root", 10 * minute, 0, 0, []string{"5m0s: root in 5m0s"}},
@@ -59,8 +59,9 @@ func TestWarnOfExpiry(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			synctest.Test(t, func(t *testing.T) {
-				s, began := newSweeping(t), time.Now()
+				s, began := newSweepFixture(t), time.Now()
 				var requests []store.Entry
 				approve := func(group string, lasts time.Duration) {
 					requests = append(requests, state.PutAccessRequest(&iapmeshv1.AccessRequest{
@@ -68,36 +69,40 @@ func TestWarnOfExpiry(t *testing.T) {
 						EndsAt: state.Stamp(began.Add(lasts)), Epoch: 1,
 						State: iapmeshv1.AccessRequestState_ACCESS_REQUEST_STATE_APPROVED}))
 					last := s.view.Load()
-					next, _ := state.Build(requests, last.Revision) // it lacks all else
+					next, _ := state.Build(requests, last.Revision) // Build returns an error because the other records are missing
 					next.Config, next.Keyring = config, keyring.NewSnapshot(last.Revision, keyring.Contents{
 						Nodes: map[string]*keyring.Node{"n": {ID: "n", State: keyring.NodeActive,
 							Roles: []keyring.Role{keyring.RoleProxy}}}})
 					s.view.Store(next)
 				}
+
 				approve("root", tc.root)
 				approve("other", tc.other)
 				view := s.view.Load()
-				s.live.Recheck(view) // and with no later one, so nothing ends the permit
+				s.live.Recheck(view) // later views are not rechecked, so nothing ends the permit
+
 				p, err := s.gate.Admit(t.Context(), &gate.Request{
 					Host: "a.example.com", Method: gate.MethodConnect, Path: target.Path{Clean: resource.TunnelPrefix + "22"},
-					View: view, Route: config.Route("a"), Forwarded: true, Stream: true, Protocol: &open{},
+					View: view, Route: config.Route("a"), Forwarded: true, Stream: true, Protocol: &openPermit{},
 					Caller: gate.Caller{Source: netip.MustParseAddr("192.0.2.1"), Session: &session.Session{
 						Identity: identity.Identity{Subject: "okta/ana", Groups: []string{"okta/staff"}}}}})
 				if err != nil {
 					t.Fatal(err)
 				}
 				defer p.Close(gate.Outcome{})
+
 				if tc.extendAt > 0 {
 					time.AfterFunc(tc.extendAt, func() { approve("root", 20*minute) })
 				}
 				ctx, cancel := context.WithTimeout(t.Context(), 16*minute)
 				defer cancel()
+
 				var got []string
 				p.WarnOfExpiry(ctx, func(e gate.Expiry) {
 					got = append(got, fmt.Sprintf("%s: %s in %s", time.Since(began), e.Group, e.Left))
 				})
 				if !slices.Equal(got, tc.want) || p.Err() != nil {
-					t.Errorf("%q, want %q: %v", got, tc.want, p.Err())
+					t.Errorf("expiry warnings = %q, want %q; permit error = %v, want nil", got, tc.want, p.Err())
 				}
 			})
 		})

@@ -47,6 +47,7 @@ func (p *peer) try(kind requestKind) error {
 		r.Method, r.ContentLength, r.GetBody = http.MethodPost, int64(kind.size), getBody
 		r.Body, _ = getBody()
 	}
+
 	if kind.chunked {
 		r.ContentLength, r.GetBody = -1, nil
 	}
@@ -65,13 +66,14 @@ func (p *peer) try(kind requestKind) error {
 
 	if res.StatusCode != http.StatusSwitchingProtocols {
 		if echo, err := io.ReadAll(res.Body); err != nil || !bytes.Equal(echo, body) {
-			p.t.Errorf("%s: the body changed (%d of %d bytes, %v)", kind.name, len(echo), len(body), err)
+			p.t.Errorf("%s: the echoed body differs from the request body (got %d bytes, sent %d, read error %v)",
+				kind.name, len(echo), len(body), err)
 		}
 	}
 	return nil
 }
 
-// fillPool leaves idle connections of every kind.
+// fillPool fills the pool with idle connections of every kind.
 func (p *peer) fillPool() {
 	p.warmUp()
 	var all sync.WaitGroup
@@ -121,7 +123,8 @@ func TestRequestOnDeadConnectionIsServedOnce(t *testing.T) {
 						began := time.Now()
 						err := p.try(kind)
 						if took := time.Since(began); err != nil || !kind.onLane && took > 4*time.Second {
-							t.Errorf("after %s: %v", took, err)
+							t.Errorf("the request returned after %s with error %v, want success (within 4s unless it uses an HTTP/2 lane)",
+								took, err)
 						}
 						p.expectServedOnce()
 					})
@@ -162,7 +165,8 @@ func TestRequestThatArrivedIsNotRetried(t *testing.T) {
 	}
 }
 
-// An exec is a GET, which node/upstream would repeat at another proxy after any other error.
+// An exec request is a GET, so node/upstream would retry it on another proxy after any error other than
+// ErrUnconfirmed.
 func TestExecThatArrivedDoesNotFailOver(t *testing.T) {
 	withPeer(t, func(t *testing.T, p *peer) {
 		p.fillPool()
@@ -173,23 +177,23 @@ func TestExecThatArrivedDoesNotFailOver(t *testing.T) {
 		p.sever()
 
 		if err := <-result; !errors.Is(err, peerpool.ErrUnconfirmed) {
-			t.Errorf("got %v, want ErrUnconfirmed", err)
+			t.Errorf("exec request on a severed connection: got error %v, want ErrUnconfirmed", err)
 		}
 		p.expectServedOnce()
 	})
 }
 
-// sever ends the connections that exist.
+// sever closes all existing connections.
 func (p *peer) sever() {
 	old := p.severed
 	p.severed = make(chan struct{})
 	close(old)
 }
 
-func TestRetryAvoidsOtherForgottenLanes(t *testing.T) {
+func TestRetryAvoidsOtherConnectionsResetByFirewall(t *testing.T) {
 	withPeer(t, func(t *testing.T, p *peer) {
 		p.warmUp()
-		p.together(20, "/idle")
+		p.getConcurrently(20, "/idle")
 		advance(time.Second)
 		p.forgotten.Store(p.dials.Load())
 
@@ -199,8 +203,8 @@ func TestRetryAvoidsOtherForgottenLanes(t *testing.T) {
 	})
 }
 
-// A proxy behind NAT supplies only a few connections at a time.
-func TestBurstOnDeadLanesIsRetried(t *testing.T) {
+// A proxy behind NAT provides only a few connections at a time, so the test limits concurrent dials.
+func TestRequestBurstOnDeadConnectionsIsRetried(t *testing.T) {
 	t.Parallel()
 	for _, largeMesh := range []bool{false, true} {
 		t.Run(fmt.Sprint("large mesh: ", largeMesh), func(t *testing.T) {
@@ -220,7 +224,8 @@ func TestBurstOnDeadLanesIsRetried(t *testing.T) {
 
 				advance(time.Minute)
 				if served, err := p.served.Load(), cmp.Or(errs...); served != requests || err != nil {
-					t.Errorf("%d requests were served %d times: %v", requests, served, err)
+					t.Errorf("sent %d requests, and the peer served %d (first error: %v), want each served once without error",
+						requests, served, err)
 				}
 			})
 		})
@@ -251,7 +256,7 @@ func TestRetryDoesNotWaitForPausedClient(t *testing.T) {
 					}()
 
 					if echo, _ := io.ReadAll(p.send("app", r).Body); string(echo) != "first, second" {
-						t.Errorf("the peer received %q", echo)
+						t.Errorf("echoed body = %q, want \"first, second\"", echo)
 					}
 				})
 			})
@@ -259,8 +264,9 @@ func TestRetryDoesNotWaitForPausedClient(t *testing.T) {
 	}
 }
 
-// After a dial error, node/upstream sends the body to another proxy.
-func TestDialErrorOnlyWithUnreadBody(t *testing.T) {
+// After a dial error, node/upstream sends the request to another proxy, so the pool may return one only
+// while the body is still unread.
+func TestDialErrorIsReturnedOnlyWhileBodyIsUnread(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		kind    requestKind
@@ -273,7 +279,7 @@ func TestDialErrorOnlyWithUnreadBody(t *testing.T) {
 				advance(tc.silence)
 
 				if err := p.try(tc.kind); !errors.Is(err, errUnreachable) {
-					t.Errorf("got %v, want the error of a dial", err)
+					t.Errorf("request to a silent peer: got error %v, want the dial error", err)
 				}
 			})
 		})
@@ -283,11 +289,12 @@ func TestDialErrorOnlyWithUnreadBody(t *testing.T) {
 		withPeer(t, func(t *testing.T, p *peer) {
 			p.fillPool()
 			p.dropped.Store(p.dials.Load())
-			time.AfterFunc(2*time.Second+6*p.rtt, func() { p.busy.Store(true) }) // after the withdrawal
+			// Dials start to fail after the first attempt's ticket has been withdrawn.
+			time.AfterFunc(2*time.Second+6*p.rtt, func() { p.busy.Store(true) })
 
 			err := p.try(chunkedPost)
 			if errors.Is(err, errUnreachable) || !strings.Contains(fmt.Sprint(err), errUnreachable.Error()) {
-				t.Errorf("got %v, want only the text of the dial error", err)
+				t.Errorf("failed retry: got error %v, want one that quotes the dial error but does not wrap it", err)
 			}
 		})
 	})
@@ -308,7 +315,7 @@ func TestBrokenClientBodyKeepsOtherConnections(t *testing.T) {
 			r := p.post("/", contentType, 0)
 			r.Body = io.NopCloser(iotest.ErrReader(io.ErrUnexpectedEOF))
 			if _, err := p.pool.For("app").RoundTrip(r); err == nil {
-				t.Error("a broken body was accepted")
+				t.Error("RoundTrip succeeded although reading the request body failed, want an error")
 			}
 			p.inOneRoundTrip("app", p.request("/tunnel"))
 		}
@@ -341,10 +348,10 @@ func TestShortOutageFailsNoRequest(t *testing.T) {
 
 				stillOpen := time.AfterFunc(time.Second, func() { stream.Body.Close() })
 				if _, err := stream.Body.Read(make([]byte, 1)); stillOpen.Stop() {
-					t.Errorf("the quiet stream ended: %v", err)
+					t.Errorf("the idle stream ended with %v, want it to survive the outage", err)
 				}
 				if got, want := int(p.served.Load()), 4+len(requestKinds); got != want {
-					t.Errorf("%d requests were served %d times", want, got)
+					t.Errorf("the peer served %d requests, want %d (each request once)", got, want)
 				}
 			})
 		})

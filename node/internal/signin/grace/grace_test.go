@@ -11,15 +11,16 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/signin/grace"
 )
 
-// plain opens secrets that are not encrypted.
+// plain treats a secret's ciphertext as its value.
 type plain struct{}
 
 func (plain) Open(s *keyring.Snapshot, group, name string) ([]byte, error) {
 	return s.Secrets[group+"/"+name].Ciphertext, nil
 }
 
-// A leader of 0.3 neither deletes the list nor replaces keys for a node that is no member.
-func TestAProxyEndsAGraceByItself(t *testing.T) {
+// A proxy must decide by itself when an earlier secret's grace period ends, because a leader of release 0.3
+// neither deletes the list of earlier secrets nor rotates keys for a node that is not a group member.
+func TestProxyEndsGracePeriodWithoutLeader(t *testing.T) {
 	t.Parallel()
 	now := time.UnixMilli(1_800_000_000_000)
 	old, present := derive.Random(grace.SecretSize), derive.Random(grace.SecretSize)
@@ -28,6 +29,7 @@ func TestAProxyEndsAGraceByItself(t *testing.T) {
 		t.Fatal(err)
 	}
 	text := aead.Seal(nil, nil, []byte("text"), nil)
+
 	list := func(until time.Time) *keyring.Secret {
 		l := grace.List{Written: now, Earlier: []grace.Earlier{{Secret: old, Until: until}}}
 		return &keyring.Secret{Ciphertext: l.Encode(present)}
@@ -37,6 +39,7 @@ func TestAProxyEndsAGraceByItself(t *testing.T) {
 			c.Nodes = map[string]*keyring.Node{"n": {State: s, Roles: []keyring.Role{role}, StateSince: now.Add(since)}}
 		}
 	}
+
 	for name, c := range map[string]struct {
 		change   func(*keyring.Contents)
 		decrypts bool
@@ -56,6 +59,7 @@ func TestAProxyEndsAGraceByItself(t *testing.T) {
 		var cache grace.Cache
 		contents := keyring.Contents{Secrets: map[string]*keyring.Secret{
 			"proxies/handoff": {Ciphertext: present}, "proxies/handoff-earlier": list(now.Add(grace.Overlap))}}
+
 		for _, want := range []bool{true, c.decrypts} {
 			keys, err := cache.Load(plain{}, keyring.NewSnapshot(revision.Revision{}, contents), "proxies", "handoff")
 			if err != nil {
@@ -65,10 +69,12 @@ func TestAProxyEndsAGraceByItself(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			_, opening := cipher.Open(nil, nil, text, nil)
 			_, byOld := aead.Open(nil, nil, cipher.Seal(nil, nil, []byte("text"), nil), nil)
 			if (opening == nil) != want || (byOld == nil) != want {
-				t.Errorf("%s: the old secret decrypts: %v, and encrypts: %v; want %t", name, opening, byOld, want)
+				t.Errorf("%s: decrypting old data returned %v, and decrypting new data with the old secret returned %v; want both to succeed: %t",
+					name, opening, byOld, want)
 			}
 			c.change(&contents)
 		}
@@ -81,7 +87,7 @@ func FuzzDecode(f *testing.F) {
 	f.Add([]byte{})
 	f.Fuzz(func(t *testing.T, encoded []byte) {
 		if l := grace.Decode(encoded, present); len(l.Earlier) > 0 && !bytes.Equal(l.Encode(present), encoded) {
-			t.Errorf("%x is read as %v", encoded, l)
+			t.Errorf("Decode(%x) = %v, which does not encode to the same bytes", encoded, l)
 		}
 	})
 }

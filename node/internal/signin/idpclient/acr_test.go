@@ -24,8 +24,8 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// classProvider is a provider whose userinfo endpoint always names a class. Its fields are members of JSON
-// objects, each with a comma at its end.
+// classProvider is a fake OIDC provider whose userinfo endpoint always returns an authentication class
+// (acr). discovery and idToken are extra JSON members, each ending with a comma.
 type classProvider struct {
 	preset, discovery, idToken string
 	intercept                  func(http.ResponseWriter, *http.Request) (answered bool) // may be nil
@@ -57,22 +57,25 @@ func (c classProvider) start(t *testing.T) (*idpclient.Client, *idpclient.Provid
 				"id_token_signing_alg_values_supported":["EdDSA"]}`, c.discovery, base)
 		}
 	}))
+
 	t.Cleanup(server.Close)
 	spec := &resource.IdentityProvider{Name: "sso", Preset: c.preset, OIDC: resource.OIDC{
 		Issuer: server.URL, ClientID: "iapmesh",
 		CA: string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: server.Certificate().Raw}))}}
+
 	client := idpclient.New(storedSecret(rightSecret), slog.New(slog.DiscardHandler), time.Now)
 	client.SetPatience(time.Minute)
 	p, err := client.Provider(t.Context(), spec)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	return client, p, &state.View{Keyring: &keyring.Snapshot{},
 		Config: &resource.Configuration{Policy: &policy.Set{},
 			Providers: map[string]*resource.IdentityProvider{"sso": spec}}}
 }
 
-func TestAuthURLAsksForClasses(t *testing.T) {
+func TestAuthURLRequestsACRValues(t *testing.T) {
 	t.Parallel()
 	const pape, refeds = "http://schemas.openid.net/pape/policies/2007/06/multi-factor",
 		"https://refeds.org/profile/mfa"
@@ -102,13 +105,13 @@ func TestAuthURLAsksForClasses(t *testing.T) {
 			query := at.Query()
 			if query.Get("acr_values") != tc.values || query.Has("acr_values") != (tc.values != "") ||
 				query.Get("claims") != tc.claims {
-				t.Errorf("asks %v", query)
+				t.Errorf("query = %v, want acr_values %q and claims %q", query, tc.values, tc.claims)
 			}
 		})
 	}
 }
 
-func TestClassesComeOnlyFromTheIDToken(t *testing.T) {
+func TestACRComesOnlyFromIDToken(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		provider classProvider
@@ -133,18 +136,18 @@ func TestClassesComeOnlyFromTheIDToken(t *testing.T) {
 			found, err := client.Exchange(t.Context(), view, p,
 				idpclient.Attempt{Verifier: "v", ACR: []string{"phr", "c1"}}, "code")
 			if err != nil || found.Who.Email == "" || !slices.Equal(found.Who.ACR, strings.Fields(tc.want)) {
-				t.Errorf("%+v, error %v, want the classes %q", found.Who, err, tc.want)
+				t.Errorf("Exchange = %+v, %v; want an email address and the ACR values %q", found.Who, err, tc.want)
 			}
 		})
 	}
 }
 
-func TestRefusal(t *testing.T) {
+func TestInterpretMapsProviderErrorsToRefusals(t *testing.T) {
 	t.Parallel()
 	client, p, view := classProvider{}.start(t)
 	attempt := idpclient.Attempt{Provider: p.Name, Digest: p.Digest, Verifier: "v"}
 	if got := client.Interpret(t.Context(), view, attempt, url.Values{"code": {"c"}}); got.Refusal != nil {
-		t.Error(got.Refusal)
+		t.Errorf("refusal for a valid code = %v, want none", got.Refusal)
 	}
 
 	for code, want := range map[string]idpclient.Reason{
@@ -152,12 +155,12 @@ func TestRefusal(t *testing.T) {
 	} {
 		got := client.Interpret(t.Context(), view, attempt, url.Values{"error": {code}}).Refusal
 		if got == nil || got.Reason != want || !fault.Is(got, fault.Denied) {
-			t.Errorf("%s: got the refusal %#v, want the reason %d", code, got, want)
+			t.Errorf("error %s: refusal = %#v, want Denied with reason %d", code, got, want)
 		}
 	}
 }
 
-func TestEntraIsKnownWithoutItsPreset(t *testing.T) {
+func TestEntraIsRecognizedByIssuerHost(t *testing.T) {
 	t.Parallel()
 	for host, want := range map[string]bool{
 		"login.microsoftonline.com": true, "login.microsoftonline.us": true,
@@ -165,7 +168,7 @@ func TestEntraIsKnownWithoutItsPreset(t *testing.T) {
 	} {
 		p := &idpclient.Provider{Issuer: "https://" + host + "/tenant/v2.0"}
 		if at := p.AuthURL(idpclient.Attempt{ACR: []string{"c1"}}, "state"); strings.Contains(at, "acrs") != want {
-			t.Errorf("%s is asked %s", host, at)
+			t.Errorf("issuer host %s: auth URL = %s, want an acrs claim request: %v", host, at, want)
 		}
 	}
 }

@@ -13,7 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-func TestAnIdentityIsWhatTheClaimsSay(t *testing.T) {
+func TestIdentityOfParsesClaims(t *testing.T) {
 	t.Parallel()
 	type who = identity.Identity
 	at, unverified := time.Unix(1800000000, 0), who{Subject: "okta/1", UnverifiedEmail: "a@b"}
@@ -62,10 +62,11 @@ func TestAnIdentityIsWhatTheClaimsSay(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			if len(got.Groups) == 0 {
 				got.Groups = nil
 			}
-			got.GroupsUnknown = false // see the test below
+			got.GroupsUnknown = false // TestUnreadableGroupsClaimSetsGroupsUnknown covers this field
 			if diff := cmp.Diff(test.want, got); diff != "" {
 				t.Errorf("identity (-want +got):\n%s", diff)
 			}
@@ -73,12 +74,13 @@ func TestAnIdentityIsWhatTheClaimsSay(t *testing.T) {
 	}
 }
 
-func TestGroupsThatCannotBeReadAreNotKnown(t *testing.T) {
+func TestUnreadableGroupsClaimSetsGroupsUnknown(t *testing.T) {
 	t.Parallel()
 	many, err := json.Marshal(make([]string, 20_001))
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for name, test := range map[string]struct {
 		claims string
 		known  bool
@@ -108,12 +110,12 @@ func TestGroupsThatCannotBeReadAreNotKnown(t *testing.T) {
 	} {
 		got, err := idpclient.IdentityOf("okta", resource.OIDC{}, []byte(test.claims))
 		if err != nil || got.GroupsUnknown == test.known || !test.known && got.Groups != nil {
-			t.Errorf("%s: %+v, %v", name, got, err)
+			t.Errorf("%s: IdentityOf = %+v, %v; want groups known = %v, and no groups if unknown", name, got, err, test.known)
 		}
 	}
 }
 
-func TestClaimsThatMeanNobodyAreRefused(t *testing.T) {
+func TestIdentityOfRejectsClaimsWithoutValidSubject(t *testing.T) {
 	t.Parallel()
 	for name, claims := range map[string]string{
 		"no subject":              `{}`,
@@ -126,18 +128,19 @@ func TestClaimsThatMeanNobodyAreRefused(t *testing.T) {
 		"a subject in other case": `{"SUB":"1"}`,
 	} {
 		if got, err := idpclient.IdentityOf("okta", resource.OIDC{}, []byte(claims)); err == nil {
-			t.Errorf("%s: taken as %+v", name, got)
+			t.Errorf("%s: IdentityOf = %+v, want an error", name, got)
 		}
 	}
+
 	if got, err := idpclient.IdentityOf("okta", resource.OIDC{GroupsClaim: "roles"},
 		[]byte(`{"sub":"1","groups":["admin"],"roles":["user"]}`)); err != nil ||
 		cmp.Diff([]string{"okta/user"}, got.Groups) != "" {
-		t.Errorf("groups %q of another claim than was asked for: %v", got.Groups, err)
+		t.Errorf("groups with groups_claim roles = %q, %v; want [okta/user]", got.Groups, err)
 	}
 }
 
-// TestGroupsAndAddressesComeInManyForms lists what providers send.
-func TestGroupsAndAddressesComeInManyForms(t *testing.T) {
+// The cases are the formats that real providers use for groups and email addresses.
+func TestIdentityOfAcceptsProviderSpecificFormats(t *testing.T) {
 	t.Parallel()
 	for name, test := range map[string]struct {
 		groupsClaim, emailClaim, claims string
@@ -180,12 +183,13 @@ func TestGroupsAndAddressesComeInManyForms(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			var want []string
 			for _, g := range test.groups {
 				want = append(want, "p/"+g)
 			}
 			if got.GroupsUnknown != (want == nil) || cmp.Diff(want, got.Groups) != "" || got.Email != test.email {
-				t.Errorf("%+v", got)
+				t.Errorf("identity = %+v, want groups %q and email %q", got, want, test.email)
 			}
 		})
 	}
@@ -209,12 +213,12 @@ func FuzzClaims(f *testing.F) {
 		}
 		if err := got.Validate(); err != nil || !strings.HasPrefix(got.Subject, "okta/") ||
 			strings.Count(got.Email, "@") > 1 {
-			t.Errorf("%q: %+v: %v", payload, got, err)
+			t.Errorf("IdentityOf(%q) = %+v (validation error %v), want a valid okta identity", payload, got, err)
 		}
 	})
 }
 
-func TestWithTheSeparatorOfSetupEachGroupIsAsItWasSent(t *testing.T) {
+func TestGroupsAreKeptVerbatimWithCustomSeparator(t *testing.T) {
 	t.Parallel()
 	for claim, want := range map[string]string{
 		`["[eng]"]`: "[eng]", `["eng "]`: "eng ", `"ops,eng"`: "ops,eng", `"[eng]"`: "[eng]", `["eng"]`: "eng",
@@ -222,7 +226,7 @@ func TestWithTheSeparatorOfSetupEachGroupIsAsItWasSent(t *testing.T) {
 		got, err := idpclient.IdentityOf("sso", resource.OIDC{GroupsSeparator: "\x1f"},
 			[]byte(`{"sub":"1","groups":`+claim+`}`))
 		if err != nil || !cmp.Equal(got.Groups, []string{"sso/" + want}) {
-			t.Errorf("%s: %q, %v; want %q", claim, got.Groups, err, want)
+			t.Errorf("groups claim %s: groups = %q, %v; want only %q", claim, got.Groups, err, want)
 		}
 	}
 }

@@ -17,7 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-func TestAFindingIsAFailureUntilItsRepairAtTheProvider(t *testing.T) {
+func TestProviderFailureIsReportedUntilRepaired(t *testing.T) {
 	t.Parallel()
 	status := func(code int) http.HandlerFunc {
 		return func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(code) }
@@ -30,8 +30,8 @@ func TestAFindingIsAFailureUntilItsRepairAtTheProvider(t *testing.T) {
 		path               string
 		answer             http.HandlerFunc
 		unused, discovered bool
-		newSecret          bool   // one is stored after doctor
-		want               string // the failures after doctor, after a retry, and after the repair and a retry
+		newSecret          bool   // whether a new client secret is stored after Diagnose
+		want               string // one digit per step: the number of failures after Diagnose, after a retry, and after the repair and a retry
 	}{
 		"a wrong secret":     {path: "/token", answer: wrongClient, want: "110"},
 		"two wrong secrets":  {path: "/token", answer: wrongClient, newSecret: true, want: "1010"},
@@ -53,10 +53,11 @@ func TestAFindingIsAFailureUntilItsRepairAtTheProvider(t *testing.T) {
 				if broken.Load() && r.URL.Path == tc.path {
 					tc.answer(w, r)
 				} else {
-					new(diagnosed).ServeHTTP(w, r)
+					new(fakeProvider).ServeHTTP(w, r)
 				}
 			}))
 			defer server.Close()
+
 			spec := &resource.IdentityProvider{Name: "sso", OIDC: resource.OIDC{Issuer: server.URL, ClientID: "iapmesh",
 				ClientSecret: resource.SecretRef{Secret: "sso-client"},
 				CA:           string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: server.Certificate().Raw}))}}
@@ -66,6 +67,7 @@ func TestAFindingIsAFailureUntilItsRepairAtTheProvider(t *testing.T) {
 			if !tc.unused {
 				view.Config.Routes = []*resource.Route{{IdentityProviders: []string{"sso"}}}
 			}
+
 			now := time.Now()
 			client := idpclient.New(storedSecret(rightSecret), slog.New(slog.DiscardHandler),
 				func() time.Time { return now })
@@ -74,6 +76,7 @@ func TestAFindingIsAFailureUntilItsRepairAtTheProvider(t *testing.T) {
 					t.Fatal(err)
 				}
 			}
+
 			var got strings.Builder
 			broken.Store(true)
 			client.Diagnose(t.Context(), view, spec, []string{"auth.test"})
@@ -83,14 +86,16 @@ func TestAFindingIsAFailureUntilItsRepairAtTheProvider(t *testing.T) {
 					keyring.GroupProxies + "/" + keyring.UserSecret("sso-client"): {Ciphertext: []byte("new")}}
 				fmt.Fprint(&got, len(client.Failures(view)))
 			}
+
 			for _, still := range []bool{true, false} {
 				broken.Store(still)
 				now = now.Add(30 * time.Second)
 				client.Retry(t.Context(), view)
 				fmt.Fprint(&got, len(client.Failures(view)))
 			}
+
 			if got.String() != tc.want {
-				t.Errorf("failures: %s, want %s", &got, tc.want)
+				t.Errorf("number of failures per step = %s, want %s", &got, tc.want)
 			}
 		})
 	}

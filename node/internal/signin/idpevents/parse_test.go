@@ -8,8 +8,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/signin/idpevents"
 )
 
-// What a provider signs is read with the same care as what strangers send: whoever is named is one of its own
-// users, or nobody.
+// A provider's signed tokens are parsed as untrusted input. Any subject that they name must belong to that
+// provider.
 func FuzzReport(f *testing.F) {
 	for _, seed := range []string{
 		`{"iss":"https://idp.example.com","aud":"mesh","jti":"1","iat":1,"sub_id":{"format":"email","email":"a@b"},` +
@@ -29,13 +29,13 @@ func FuzzReport(f *testing.F) {
 		all, _ := idpevents.ReadReport(payload, time.Unix(2, 0))
 		for _, who := range all {
 			if who.Subject != "" && !strings.HasPrefix(who.Subject, "okta/") {
-				t.Errorf("it names %q", who.Subject)
+				t.Errorf("the token names the subject %q, want only subjects of okta", who.Subject)
 			}
 		}
 	})
 }
 
-func TestWhomASignalNames(t *testing.T) {
+func TestSharedSignalSubjectFormats(t *testing.T) {
 	t.Parallel()
 	const revoked, disabled = "caep/event-type/session-revoked", "risc/event-type/account-disabled"
 	for name, tc := range map[string]struct{ event, subject, want string }{
@@ -67,6 +67,7 @@ func TestWhomASignalNames(t *testing.T) {
 		payload := `{"jti":"1","iat":1,"aud":"mesh","events":{"https://schemas.openid.net/secevent/` + tc.event +
 			`":{}},` + tc.subject + `}`
 		all, names := idpevents.ReadReport([]byte(payload), time.Unix(2, 0))
+
 		got := strings.Join(names, " ")
 		for _, who := range all {
 			for kind, value := range map[string]string{"subject": who.Subject, "email": who.Email, "session": who.Session} {
@@ -76,7 +77,7 @@ func TestWhomASignalNames(t *testing.T) {
 			}
 		}
 		if got != tc.want {
-			t.Errorf("%s: %q, want %q", name, got, tc.want)
+			t.Errorf("%s: affected subjects = %q, want %q", name, got, tc.want)
 		}
 	}
 }
@@ -88,7 +89,7 @@ func FuzzSCIM(f *testing.F) {
 	}
 	f.Fuzz(func(t *testing.T, filter, body string) {
 		if name, back := idpevents.ParseSCIM(filter, body); name != back {
-			t.Errorf("the id of %q is that of %q", name, back)
+			t.Errorf("the SCIM ID of user %q resolves to user %q, want the same user", name, back)
 		}
 	})
 }

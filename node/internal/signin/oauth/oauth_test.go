@@ -31,7 +31,8 @@ const (
 	verifier = "0123456789012345678901234567890123456789012"
 )
 
-// configuration has the MCP routes tickets and other beside a website, and one for services on a host of its own.
+// configuration returns a configuration in which the MCP routes "tickets" and "other" share a host with a
+// website. A third MCP route, "robots", is for services and has its own hosts.
 func configuration(t testing.TB, metadataHost string) *resource.Configuration {
 	const route = "\n---\n{kind: Route, upstreams: [{url: 'http://10.0.0.9:80'}], "
 	docs, err := resource.Parse("mesh.yaml", []byte(
@@ -45,6 +46,7 @@ func configuration(t testing.TB, metadataHost string) *resource.Configuration {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	c, err := resource.Compile(docs, nil)
 	if err != nil {
 		t.Fatal(err)
@@ -52,15 +54,15 @@ func configuration(t testing.TB, metadataHost string) *resource.Configuration {
 	return c
 }
 
-// with returns parameters in which those of a query replace the others.
-func with(parameters url.Values, query string) url.Values {
+// withQuery returns a copy of parameters in which the values from query override those with the same name.
+func withQuery(parameters url.Values, query string) url.Values {
 	out := maps.Clone(parameters)
 	changed, _ := url.ParseQuery(query)
 	maps.Copy(out, changed)
 	return out
 }
 
-func authorization() url.Values {
+func authorizationParams() url.Values {
 	return url.Values{"response_type": {"code"}, "client_id": {"iapmesh"}, "redirect_uri": {local}, "state": {"a&b"},
 		"code_challenge": {oauth2.S256ChallengeFromVerifier(verifier)}, "code_challenge_method": {"S256"},
 		"resource": {"https://" + host + "/mcp"}}
@@ -69,29 +71,31 @@ func authorization() url.Values {
 func TestMetadataIsOnlyForMCPRoutes(t *testing.T) {
 	t.Parallel()
 	c := configuration(t, "client.example")
-	const issuer, of = "/.well-known/oauth-authorization-server", "/.well-known/oauth-protected-resource"
+	const issuer, resourceMetadata = "/.well-known/oauth-authorization-server", "/.well-known/oauth-protected-resource"
+
 	for address, want := range map[string]string{
-		host + issuer:               `"client_id_metadata_document_supported":true`,
-		"r.example.com" + issuer:    `"client_id_metadata_document_supported":false`,
-		host + of + "/mcp/v1":       `"resource":"https://t.example.com:8443/mcp/v1"`,
-		"r.example.com" + of:        `"resource":"https://r.example.com:8443"`,
-		host + of:                   "",
-		host + of + "/mcpx":         "",
-		"r.example.com" + of + "x":  "",
-		"auth.example.com" + issuer: "",
-		"auth.example.com" + of:     "",
+		host + issuer:                            `"client_id_metadata_document_supported":true`,
+		"r.example.com" + issuer:                 `"client_id_metadata_document_supported":false`,
+		host + resourceMetadata + "/mcp/v1":      `"resource":"https://t.example.com:8443/mcp/v1"`,
+		"r.example.com" + resourceMetadata:       `"resource":"https://r.example.com:8443"`,
+		host + resourceMetadata:                  "",
+		host + resourceMetadata + "/mcpx":        "",
+		"r.example.com" + resourceMetadata + "x": "",
+		"auth.example.com" + issuer:              "",
+		"auth.example.com" + resourceMetadata:    "",
 	} {
 		r, w := httptest.NewRequest(http.MethodGet, "https://"+address, nil), httptest.NewRecorder()
 		if target.IsMCPMetadata(c, r.Host, r.URL.Path) {
 			oauth.Describe(w, r, c, r.Host, ":8443")
 		}
+
 		if got := w.Body.String(); !strings.Contains(got, want) || want == "" && got != "" {
-			t.Errorf("%s: %s, want %q", address, got, want)
+			t.Errorf("GET %s: body = %s, want it to contain %q (no body if that is empty)", address, got, want)
 		}
 	}
 }
 
-func TestRegistration(t *testing.T) {
+func TestRegisterValidatesClientMetadata(t *testing.T) {
 	t.Parallel()
 	c := configuration(t, "client.example")
 	for body, want := range map[string]string{
@@ -106,12 +110,12 @@ func TestRegistration(t *testing.T) {
 		w := httptest.NewRecorder()
 		_ = oauth.Register(w, httptest.NewRequest(http.MethodPost, "/", strings.NewReader(body)), c, host)
 		if got := fmt.Sprint(w.Code, " ", w.Body); !strings.HasPrefix(got, want) {
-			t.Errorf("%.80s: %s, want %s", body, got, want)
+			t.Errorf("Register(%.80s): response = %s, want prefix %s", body, got, want)
 		}
 	}
 }
 
-func TestRegistrationGivesASecretUnlessTheClientWantsNone(t *testing.T) {
+func TestRegisterIssuesSecretUnlessAuthMethodIsNone(t *testing.T) {
 	t.Parallel()
 	for method, want := range map[string]bool{"": true, "client_secret_post": true, "none": false} {
 		w := httptest.NewRecorder()
@@ -119,12 +123,13 @@ func TestRegistrationGivesASecretUnlessTheClientWantsNone(t *testing.T) {
 			`"],"token_endpoint_auth_method":"`+method+`"}`)), configuration(t, "client.example"), host)
 		if got := w.Body.String(); err != nil || strings.Contains(got, `"client_secret":"`) != want ||
 			strings.Contains(got, `"client_secret_expires_at":0`) != want {
-			t.Errorf("%q: %s, %v", method, got, err)
+			t.Errorf("Register with auth method %q: got response %s and error %v, want no error and a non-expiring secret = %v",
+				method, got, err, want)
 		}
 	}
 }
 
-func TestAuthorizationRequests(t *testing.T) {
+func TestParseRequestValidatesAuthorizationParameters(t *testing.T) {
 	t.Parallel()
 	c := configuration(t, "client.example")
 	const notListed, noServer = "page: its redirect URI is not in", "page: its parameter resource"
@@ -170,7 +175,7 @@ func TestAuthorizationRequests(t *testing.T) {
 		"response_type=x&redirect_uri=https://a.example": notListed,
 	} {
 		var got string
-		switch r, err := oauth.ParseRequest(c, host, with(authorization(), change)); {
+		switch r, err := oauth.ParseRequest(c, host, withQuery(authorizationParams(), change)); {
 		case err != nil:
 			got = "page: " + err.Error()
 		case r.Refusal != nil:
@@ -178,13 +183,14 @@ func TestAuthorizationRequests(t *testing.T) {
 		default:
 			got = r.Allowed("", "C")
 		}
+
 		if !strings.HasPrefix(got, want) {
-			t.Errorf("%.80s: %s, want %s", change, got, want)
+			t.Errorf("authorization request with %.80s: result = %s, want prefix %s", change, got, want)
 		}
 	}
 }
 
-func TestMetadataDocuments(t *testing.T) {
+func TestVerifyValidatesClientMetadataDocument(t *testing.T) {
 	t.Parallel()
 	documents := http.NewServeMux()
 	server := httptest.NewTLSServer(documents)
@@ -195,13 +201,16 @@ func TestMetadataDocuments(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer client.CloseIdleConnections()
+
 	c := configuration(t, server.Listener.Addr().String())
 	document := func(name, fields string) string {
 		return `{"client_id":"` + server.URL + "/" + name + `","client_name":"Desk",` +
 			`"redirect_uris":["http://127.0.0.1/back"]` + fields + "}"
 	}
+
 	documents.Handle("/moved", http.RedirectHandler("/new", http.StatusFound))
 	documents.HandleFunc("/new", func(w http.ResponseWriter, _ *http.Request) { fmt.Fprint(w, document("moved", "")) })
+
 	for name, test := range map[string]struct{ fields, want string }{
 		"good":     {"", "name: Desk."},
 		"reversed": {`,"client_name":"\u202eDe\nsk` + strings.Repeat("x", 99) + `"`, "name: Desk" + strings.Repeat("x", 56) + "."},
@@ -221,36 +230,40 @@ func TestMetadataDocuments(t *testing.T) {
 				fmt.Fprint(w, document(name, test.fields))
 			})
 		}
-		r, err := oauth.ParseRequest(c, host, with(authorization(), "client_id="+server.URL+"/"+name))
+
+		r, err := oauth.ParseRequest(c, host, withQuery(authorizationParams(), "client_id="+server.URL+"/"+name))
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		shown, err := r.Verify(t.Context(), client)
 		if got := fmt.Sprintf("name: %s. %v", shown, err); !strings.Contains(got, test.want) {
-			t.Errorf("%s: %s, want %s", name, got, test.want)
+			t.Errorf("Verify of the document %q: result = %s, want it to contain %s", name, got, test.want)
 		}
 	}
 }
 
-type silent struct{}
+type hangingTransport struct{}
 
-func (silent) RoundTrip(r *http.Request) (*http.Response, error) {
+func (hangingTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 	<-r.Context().Done()
 	return nil, context.Cause(r.Context())
 }
 
-func TestAMetadataDocumentHasFiveSeconds(t *testing.T) {
+func TestMetadataFetchTimesOutAfterFiveSeconds(t *testing.T) {
 	t.Parallel()
 	r, err := oauth.ParseRequest(configuration(t, "client.example"), host,
-		with(authorization(), "client_id=https://client.example/c.json"))
+		withQuery(authorizationParams(), "client_id=https://client.example/c.json"))
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	synctest.Test(t, func(t *testing.T) {
 		began := time.Now()
-		if _, err := r.Verify(t.Context(), &http.Client{Transport: silent{}}); err == nil ||
+		if _, err := r.Verify(t.Context(), &http.Client{Transport: hangingTransport{}}); err == nil ||
 			time.Since(began) != 5*time.Second {
-			t.Errorf("after %s: %v", time.Since(began), err)
+			t.Errorf("Verify with a hanging server returned after %s with error %v, want an error after 5s",
+				time.Since(began), err)
 		}
 	})
 }
@@ -261,21 +274,22 @@ func parseToken(c *resource.Configuration, form string) (*oauth.TokenRequest, *o
 	return oauth.ParseTokenRequest(httptest.NewRecorder(), r, c, host)
 }
 
-func TestTokenRequests(t *testing.T) {
+func TestParseTokenRequestValidatesGrant(t *testing.T) {
 	t.Parallel()
 	c := configuration(t, "client.example")
 	signed := func(change func(*iapmeshv1.GrantToken)) string {
-		says := &iapmeshv1.GrantToken{SessionId: strings.Repeat("A", 26), Host: host, Route: "tickets",
+		claims := &iapmeshv1.GrantToken{SessionId: strings.Repeat("A", 26), Host: host, Route: "tickets",
 			ClientId: "iapmesh", RedirectUri: local, Challenge: oauth2.S256ChallengeFromVerifier(verifier)}
-		change(says)
-		token, err := signins.SignGrant("key", says)
+		change(claims)
+		token, err := signins.SignGrant("key", claims)
 		if err != nil {
 			t.Fatal(err)
 		}
 		return token
 	}
+
 	code, refresh := signed(func(*iapmeshv1.GrantToken) {}), signed(func(g *iapmeshv1.GrantToken) { g.Counter = 1 })
-	form := with(authorization(), "grant_type=authorization_code&code_verifier="+verifier+"&code="+code)
+	form := withQuery(authorizationParams(), "grant_type=authorization_code&code_verifier="+verifier+"&code="+code)
 	const invalid = "invalid_grant"
 	for change, want := range map[string]string{
 		"":                        "",
@@ -302,33 +316,39 @@ func TestTokenRequests(t *testing.T) {
 			g.Challenge = oauth2.S256ChallengeFromVerifier("a")
 		}): invalid,
 	} {
-		r, refusal := parseToken(c, with(form, change).Encode())
+		r, refusal := parseToken(c, withQuery(form, change).Encode())
 		if refusal == nil && (want != "" || r.Name() != "http://127.0.0.1/back") || refusal != nil && refusal.Code != want {
-			t.Errorf("%.80s: %v, want %q", change, refusal, want)
+			t.Errorf("token request with %.80s: got OAuth error %v, want error code %q (if empty, success for the client http://127.0.0.1/back)",
+				change, refusal, want)
 		}
 	}
 }
 
-// Whatever comes, a browser is sent only to its own computer or to the listed address.
+// FuzzRequests checks that no input redirects a browser anywhere but to a loopback address or to the
+// route's listed redirect URI.
 func FuzzRequests(f *testing.F) {
 	c := configuration(f, "client.example")
-	f.Add(authorization().Encode())
+	f.Add(authorizationParams().Encode())
 	f.Add(`{"redirect_uris":["` + local + `"]}`)
+
 	f.Fuzz(func(t *testing.T, text string) {
 		_, _ = parseToken(c, text)
+
 		w := httptest.NewRecorder()
 		_ = oauth.Register(w, httptest.NewRequest(http.MethodPost, "/", strings.NewReader(text)), c, host)
 		if !json.Valid(w.Body.Bytes()) {
-			t.Fatalf("registration: %s", w.Body)
+			t.Fatalf("registration response = %s, want valid JSON", w.Body)
 		}
+
 		query, _ := url.ParseQuery(text)
 		r, err := oauth.ParseRequest(c, host, query)
 		if err != nil || r.RedirectURI == hosted {
 			return
 		}
+
 		to, err := url.Parse(r.Allowed("", "C"))
 		if err != nil || to.Hostname() != "localhost" && to.Hostname() != "127.0.0.1" && to.Hostname() != "::1" {
-			t.Fatalf("redirects to %s: %v", to, err)
+			t.Fatalf("redirect target = %s (parse error %v), want a loopback address", to, err)
 		}
 	})
 }

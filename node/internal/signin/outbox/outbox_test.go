@@ -27,14 +27,15 @@ const secret = "a-secret-refresh-token"
 
 var errNoLeader = fault.New(fault.Unavailable, "no leader")
 
-// leader counts the requests that it accepts, as "in ID", "out ID", "consent ID" and "logout URI".
-type leader struct {
+// fakeLeader counts the requests that it accepts. The keys are "in ID" for a sign-in, "out ID" for a
+// sign-out, "renew ID", "consent ID" and "logout URI".
+type fakeLeader struct {
 	mu       sync.Mutex
 	refuse   func(request string) error
 	accepted map[string]int
 }
 
-func (l *leader) handle(request string) error {
+func (l *fakeLeader) handle(request string) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if err := l.refuse(request); err != nil {
@@ -44,23 +45,25 @@ func (l *leader) handle(request string) error {
 	return nil
 }
 
-func (l *leader) answer(err error) {
+func (l *fakeLeader) respondWith(err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.refuse = func(string) error { return err }
 }
 
-func (l *leader) EndSession(_ context.Context, id, _, _ string) error { return l.handle("out " + id) }
+func (l *fakeLeader) EndSession(_ context.Context, id, _, _ string) error {
+	return l.handle("out " + id)
+}
 
-func (l *leader) KeepSignIn(_ context.Context, in *iapmeshv1.SignIn) error {
+func (l *fakeLeader) KeepSignIn(_ context.Context, in *iapmeshv1.SignIn) error {
 	return l.handle("in " + in.SessionId)
 }
 
-func (l *leader) EndConsent(_ context.Context, req *iapmeshv1.EndConsentRequest) error {
+func (l *fakeLeader) EndConsent(_ context.Context, req *iapmeshv1.EndConsentRequest) error {
 	return l.handle("consent " + req.Id)
 }
 
-func (l *leader) RenewSession(_ context.Context, id, _, got string) (*iapmeshv1.RenewSessionResponse, error) {
+func (l *fakeLeader) RenewSession(_ context.Context, id, _, got string) (*iapmeshv1.RenewSessionResponse, error) {
 	err := l.handle("renew " + id)
 	if err == nil && got != secret {
 		err = fault.New(fault.Unauthenticated, "wrong secret")
@@ -68,26 +71,26 @@ func (l *leader) RenewSession(_ context.Context, id, _, got string) (*iapmeshv1.
 	return &iapmeshv1.RenewSessionResponse{}, err
 }
 
-func (l *leader) ServeProvider(
+func (l *fakeLeader) ServeProvider(
 	_ context.Context, req *iapmeshv1.ServeProviderRequest,
 ) (*iapmeshv1.ServeProviderResponse, error) {
 	return &iapmeshv1.ServeProviderResponse{Status: 200}, l.handle("logout " + req.Uri)
 }
 
-// proxy is an outbox whose leader is unavailable at first.
+// proxy is a test fixture: an outbox with a fake leader that is unavailable at first.
 type proxy struct {
 	*outbox.Outbox
 	t      *testing.T
 	cfg    outbox.Config
-	leader *leader
+	leader *fakeLeader
 }
 
-// withProxy runs a test in virtual time. The outbox is in memory until useDisk.
+// withProxy runs a test in virtual time. The outbox stays in memory until the test calls useDisk.
 func withProxy(t *testing.T, test func(t *testing.T, p *proxy)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
-		p := &proxy{t: t, leader: &leader{accepted: map[string]int{}}}
-		p.leader.answer(errNoLeader)
+		p := &proxy{t: t, leader: &fakeLeader{accepted: map[string]int{}}}
+		p.leader.respondWith(errNoLeader)
 		p.cfg = outbox.Config{Leader: p.leader, Consents: p.leader}
 		p.restart()
 		test(t, p)
@@ -128,7 +131,7 @@ func (p *proxy) signIn(id string) error {
 func (p *proxy) signOut(id string, want outbox.Result) {
 	p.t.Helper()
 	if got := p.SignOut(p.t.Context(), id, "dev/ana", secret); got != want {
-		p.t.Errorf("sign out %s: result %d, want %d", id, got, want)
+		p.t.Errorf("SignOut(%s) = %d, want %d", id, got, want)
 	}
 }
 
@@ -159,43 +162,47 @@ func TestEntriesAreEncryptedAndSurviveRestart(t *testing.T) {
 		p.SignOutUnverified(t.Context(), "forged", "host", "guess")
 		p.EndConsent(t.Context(), &iapmeshv1.EndConsentRequest{Id: "d"}, true)
 		p.RetryLogout(t.Context(), &iapmeshv1.ServeProviderRequest{Uri: "e", Body: []byte(secret)})
+
 		for _, file := range p.files() {
 			if data, err := os.ReadFile(file); err != nil || bytes.Contains(data, []byte(secret)) {
-				t.Errorf("%s is not encrypted: %v", file, err)
+				t.Errorf("outbox file %s is unreadable or contains the secret in plain text (read error: %v), want it encrypted",
+					file, err)
 			}
 		}
 
 		p.restart()
 		if !p.refuses("b") || p.refuses("forged") {
-			t.Error("after a restart, exactly the verified sign-out must be refused")
+			t.Error("after a restart, want the signed-out session b refused and the session with the forged sign-out accepted")
 		}
+
 		for _, kind := range fault.Kinds() {
-			if kind != fault.NotFound && kind != fault.Unauthenticated { // these answer some requests
-				p.leader.answer(fault.New(kind, "not now"))
+			if kind != fault.NotFound && kind != fault.Unauthenticated { // these two kinds are final answers to some requests
+				p.leader.respondWith(fault.New(kind, "not now"))
 				p.runFor(time.Minute)
 			}
 		}
 
-		p.leader.answer(nil)
+		p.leader.respondWith(nil)
 		p.runFor(time.Minute)
 		p.wantAccepted(1, "in a", "out b", "out c", "consent d", "logout e")
 		p.wantAccepted(0, "out forged")
 		if files := p.files(); len(files) > 0 || p.refuses("b") {
-			t.Errorf("delivered entries remain: %v", files)
+			t.Errorf("files after delivery = %v, want none, and session b no longer refused by the outbox", files)
 		}
 	})
 }
 
 func TestFullOutboxRefusesOnlySignIns(t *testing.T) {
 	withProxy(t, func(t *testing.T, p *proxy) {
-		for i := range 1001 { // strangers do not use up the room for sign-ins
+		for i := range 1001 { // logout requests from unauthenticated callers must not use up the capacity for sign-ins
 			p.RetryLogout(t.Context(), &iapmeshv1.ServeProviderRequest{Uri: strconv.Itoa(i)})
 		}
 		for i := range 10_000 {
 			p.must(p.signIn(strconv.Itoa(i)))
 		}
+
 		if err := p.signIn("refused"); !errors.Is(err, outbox.ErrFull) {
-			t.Errorf("a sign-in at a full outbox: %v", err)
+			t.Errorf("SignIn with a full outbox: got error %v, want ErrFull", err)
 		}
 		p.signOut("a", outbox.Queued)
 
@@ -208,7 +215,7 @@ func TestFullOutboxRefusesOnlySignIns(t *testing.T) {
 		p.runFor(time.Millisecond)
 		p.wantAccepted(1, "out a", "logout 999")
 
-		p.leader.answer(nil)
+		p.leader.respondWith(nil)
 		p.runFor(time.Minute)
 		p.wantAccepted(1, "in 0", "in 9999")
 		p.wantAccepted(0, "in refused", "logout 1000")
@@ -235,17 +242,19 @@ func TestRejectedEntriesDoNotBlockOthersAndExpire(t *testing.T) {
 
 			p.runFor(life)
 			if !p.refuses("0") {
-				t.Errorf("%s: dropped within %s", kind, life)
+				t.Errorf("an entry that the leader rejects as %s was dropped within %s, want it still pending", kind, life)
 			}
+
 			p.runFor(10 * time.Minute)
 			if p.refuses("0") {
-				t.Errorf("%s: still pending after %s", kind, life)
+				t.Errorf("an entry that the leader rejects as %s is still pending 10 minutes after its lifetime of %s, want it dropped",
+					kind, life)
 			}
 		})
 	}
 }
 
-func TestDamagedFilesDoNotAffectOthers(t *testing.T) {
+func TestDamagedFilesDoNotAffectIntactEntries(t *testing.T) {
 	withProxy(t, func(t *testing.T, p *proxy) {
 		p.useDisk()
 		p.signOut("damaged", outbox.Queued)
@@ -255,27 +264,27 @@ func TestDamagedFilesDoNotAffectOthers(t *testing.T) {
 
 		p.restart()
 		if files := p.files(); len(files) != 1 || !p.refuses("intact") {
-			t.Errorf("want only the intact entry, have %v", files)
+			t.Errorf("files after a restart = %v, want only the intact entry, with its session still refused", files)
 		}
 	})
 }
 
-func TestFailingDisk(t *testing.T) {
+func TestOutboxToleratesFailingDiskAndRecovers(t *testing.T) {
 	withProxy(t, func(t *testing.T, p *proxy) {
 		p.useDisk()
 		p.must(os.Remove(p.cfg.Dir))
 
-		p.leader.answer(nil)
+		p.leader.respondWith(nil)
 		p.must(p.signIn("direct"))
 		p.wantAccepted(1, "in direct")
 
-		p.leader.answer(errNoLeader)
+		p.leader.respondWith(errNoLeader)
 		if p.signIn("lost") == nil {
-			t.Error("accepted a sign-in without a disk and a leader")
+			t.Error("SignIn succeeded with neither a disk nor a leader, want an error")
 		}
 		p.signOut("a", outbox.Unsaved)
 		if !p.refuses("a") {
-			t.Error("an unsaved sign-out is not refused")
+			t.Error("a session whose sign-out could not be saved is accepted, want it refused")
 		}
 
 		p.must(os.Mkdir(p.cfg.Dir, 0o700))
@@ -293,7 +302,7 @@ func TestSignOutCoversPendingSignInsOfBrowser(t *testing.T) {
 		second := sessionid.Next(first)
 		p.must(errors.Join(p.signIn(second), p.signIn(stranger)))
 
-		p.leader.answer(nil)
+		p.leader.respondWith(nil)
 		p.signOut(first, outbox.Delivered)
 		p.wantAccepted(1, "out "+first, "out "+second)
 		p.wantAccepted(0, "out "+stranger)
@@ -310,7 +319,7 @@ func TestUsersDisconnectOnlyTheirOwnClients(t *testing.T) {
 
 		p.EndConsent(t.Context(), &iapmeshv1.EndConsentRequest{Subject: "dev/ana", Id: s.Consent}, false)
 		if p.Check(s) == nil || p.refuses(s.ID) {
-			t.Error("want the client refused, and its user still signed in")
+			t.Error("after the user ended the consent, want the MCP client refused and the user's own session still accepted")
 		}
 	})
 }
@@ -318,7 +327,8 @@ func TestUsersDisconnectOnlyTheirOwnClients(t *testing.T) {
 func TestRunDeliversWhileStopping(t *testing.T) {
 	withProxy(t, func(t *testing.T, p *proxy) {
 		p.must(p.signIn("a"))
-		p.leader.answer(nil)
+		p.leader.respondWith(nil)
+
 		stopped, stop := context.WithCancel(t.Context())
 		stop()
 		p.must(p.Run(stopped))
@@ -330,12 +340,12 @@ func TestCheckDoesNotAllocate(t *testing.T) {
 	withProxy(t, func(t *testing.T, p *proxy) {
 		s := &session.Session{ID: sessionid.Next("")}
 		if n := testing.AllocsPerRun(100, func() { _ = p.Check(s) }); n > 0 {
-			t.Errorf("%g allocations for each request", n)
+			t.Errorf("Check makes %g allocations per request, want 0", n)
 		}
 	})
 }
 
-func TestWarnsOnlyAboutEntryThatKeepsWaiting(t *testing.T) {
+func TestOutboxWarnsOnlyAboutLongPendingEntries(t *testing.T) {
 	withProxy(t, func(t *testing.T, p *proxy) {
 		const warning = `level=WARN msg="the leader has not accepted an outbox entry yet"`
 		var log strings.Builder
@@ -345,12 +355,12 @@ func TestWarnsOnlyAboutEntryThatKeepsWaiting(t *testing.T) {
 
 		p.runFor(30 * time.Second)
 		if strings.Contains(log.String(), warning) {
-			t.Errorf("a warning within 30s:\n%s", &log)
+			t.Errorf("log has a warning about the pending entry within 30s, want none yet:\n%s", &log)
 		}
 
 		p.runFor(3 * time.Minute)
 		if !strings.Contains(log.String(), warning) {
-			t.Errorf("no warning after 3 minutes:\n%s", &log)
+			t.Errorf("log has no warning about the pending entry after 3 minutes, want one:\n%s", &log)
 		}
 	})
 }
@@ -364,7 +374,7 @@ func TestDrainReportsEntriesLeftBehind(t *testing.T) {
 
 		p.runFor(time.Minute)
 		if !strings.Contains(log.String(), "entries=1") {
-			t.Errorf("logged errors: %q", log.String())
+			t.Errorf("error log = %q, want it to report entries=1", log.String())
 		}
 	})
 }

@@ -41,13 +41,14 @@ func configuration(replace ...string) *resource.Configuration {
 	return must.Get(resource.Compile(must.Get(resource.Parse("mesh.yaml", []byte(text))), nil))
 }
 
-// ana has many groups, and signed in before the configuration changed.
+// ana returns a user with so many groups that her session lists only the groups that the policy referred
+// to. She signed in before the configuration changed.
 func ana() *identity.Identity {
 	return &identity.Identity{Subject: "okta/ana", Groups: []string{"okta/eng"},
 		GroupsAmong: configuration().Policy.GroupsAmong("okta", true, false, false)}
 }
 
-func TestTemporaryGroups(t *testing.T) {
+func TestStaleGroupsAreDetectedForTemporaryGroups(t *testing.T) {
 	t.Parallel()
 	for name, test := range map[string]struct {
 		from, to             string
@@ -62,13 +63,13 @@ func TestTemporaryGroups(t *testing.T) {
 		view := &state.View{Config: configuration(test.from, test.to)}
 
 		if got := stalegroups.AtHost(view, ana(), "db.example.com", time.Now()); got != test.atRoute {
-			t.Errorf("%s: AtHost = %t", name, got)
+			t.Errorf("%s: AtHost = %t, want %v", name, got, test.atRoute)
 		}
 		if got := stalegroups.ForRequests(view, ana()); got != test.forRequests {
-			t.Errorf("%s: ForRequests = %t", name, got)
+			t.Errorf("%s: ForRequests = %t, want %v", name, got, test.forRequests)
 		}
 		if stalegroups.AtHost(view, ana(), "wiki.example.com", time.Now()) {
-			t.Errorf("%s: a route without the temporary group is affected", name)
+			t.Errorf("%s: AtHost = true for a route that does not use the temporary group, want false", name)
 		}
 	}
 }
@@ -97,12 +98,12 @@ func TestHidesRestriction(t *testing.T) {
 		view.Config = configuration("okta/ops", test.requesters, "okta/guests", test.denied)
 
 		if got := stalegroups.HidesRestriction(view, ana(), now); got != test.want {
-			t.Errorf("%s: HidesRestriction = %t", name, got)
+			t.Errorf("%s: HidesRestriction = %t, want %v", name, got, test.want)
 		}
 	}
 }
 
-func TestFindings(t *testing.T) {
+func TestFindingsListRoutesAffectedByStaleGroups(t *testing.T) {
 	t.Parallel()
 	before, next := configuration(), configuration("okta/finance", "okta/new")
 	upgraded, withoutHashes := []string{feature.PartialGroups}, before.Policy.GroupsDigest("okta")
@@ -113,7 +114,7 @@ func TestFindings(t *testing.T) {
 		want     []string
 	}{
 		"session with hashes": {upgraded, ana().GroupsAmong, nil},
-		// The allow rule of shop becomes stale too, but that takes no access away.
+		// The allow rule of the route "shop" becomes stale too, but that takes no access away.
 		"session without hashes": {upgraded, withoutHashes, []string{"wiki"}},
 		"older node":             {nil, withoutHashes, []string{"db", "shop", "wiki"}},
 		"older node, few groups": {nil, "", nil},
@@ -133,7 +134,7 @@ func TestFindings(t *testing.T) {
 		got = slices.DeleteFunc(got, func(route string) bool { return route == "billing" })
 		slices.Sort(got)
 		if !slices.Equal(got, test.want) {
-			t.Errorf("%s: warns about %q, want %q", name, got, test.want)
+			t.Errorf("%s: Findings warns about routes %q, want %q", name, got, test.want)
 		}
 	}
 }

@@ -15,7 +15,7 @@ func TestImportedUsernameAndGroups(t *testing.T) {
 		"default headers":  {oidc, ""}, // users without the claim must keep their access
 		"Google":           {explicit, ""},
 	} {
-		plan, _ := convert(t, root+anyone+tc.config)
+		plan, _ := convert(t, rootUpstream+anyEmailDomain+tc.config)
 		c := compile(t, plan)
 		route := c.Route("app")
 
@@ -25,7 +25,7 @@ func TestImportedUsernameAndGroups(t *testing.T) {
 			t.Errorf("%s: username = %q, %q; want %q", name, got, why, tc.want)
 		}
 		if !route.Assertion.BareGroups {
-			t.Errorf("%s: bare_groups is not set", name)
+			t.Errorf("%s: bare_groups = false, want true", name)
 		}
 	}
 }
