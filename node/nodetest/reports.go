@@ -92,7 +92,8 @@ func (t *transmitter) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		_ = json.NewEncoder(w).Encode(map[string]string{"issuer": t.issuer, "jwks_uri": t.issuer + "/keys"})
 	case "/poll":
 		var pollRequest struct{ Ack []string }
-		if json.NewDecoder(r.Body).Decode(&pollRequest) != nil || r.Header.Get("Authorization") != "Bearer "+clientSeed {
+		if json.NewDecoder(r.Body).Decode(&pollRequest) != nil ||
+			r.Header.Get("Authorization") != "Bearer "+clientSeed {
 			w.WriteHeader(http.StatusUnauthorized)
 			return
 		}

@@ -15,8 +15,10 @@ type outcome struct {
 	text string
 }
 
-func (o *outcome) Skipf(format string, args ...any)  { o.text = "skip: " + fmt.Sprintf(format, args...) }
-func (o *outcome) Fatalf(format string, args ...any) { o.text = "fail: " + fmt.Sprintf(format, args...) }
+func (o *outcome) Skipf(format string, args ...any) { o.text = "skip: " + fmt.Sprintf(format, args...) }
+func (o *outcome) Fatalf(format string, args ...any) {
+	o.text = "fail: " + fmt.Sprintf(format, args...)
+}
 
 func TestMissingAddressSkipsExceptInLinuxCI(t *testing.T) {
 	const missing = "192.0.2.1" // reserved for documentation, so no interface has it
