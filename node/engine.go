@@ -157,7 +157,7 @@ func (e *stateEngine) retireRaft(ctx context.Context) error {
 		e.logger.Info("the mesh now stores its state in etcd; the old Raft state was moved aside", "dir", newDir)
 	} else if !errors.Is(err, fs.ErrNotExist) {
 		e.logger.Error(
-			"the state of the embedded engine is still in place: move it away before the mesh moves back", "error",
+			"cannot move the old Raft state aside: move it by hand before you switch from etcd back to Raft", "error",
 			err)
 	}
 	<-ctx.Done()

@@ -67,7 +67,7 @@ func newRolloutGate(c core, control *controlRole) *rolloutGate {
 
 	saved, err := os.ReadFile(g.id.Path(rolloutFile))
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		g.logger.Warn("could not read which rollout revision last reached the mesh", "error", err)
+		g.logger.Warn("cannot read the saved rollout revision", "error", err)
 	}
 
 	revision, address, _ := strings.Cut(string(saved), "\n")
@@ -90,7 +90,7 @@ func (g *rolloutGate) trouble() string {
 
 // run opens the gate once the node has reached the mesh.
 func (g *rolloutGate) run(ctx context.Context) error {
-	g.logger.Info("the node is not ready until its new rollout revision has reached the mesh",
+	g.logger.Info("this node is not ready until it has contacted the mesh with its new rollout revision",
 		"rollout_revision", g.revision)
 
 	var logged string
@@ -107,7 +107,8 @@ func (g *rolloutGate) run(ctx context.Context) error {
 		g.reason.Store(&reason)
 		if reason != logged && g.env.Now().Sub(g.started) >= rolloutWarnAfter {
 			logged = reason
-			g.logger.Warn("the node is not ready, because its new rollout revision has not reached the mesh",
+			g.logger.Warn("this node is not ready, because it has not contacted the mesh with its new rollout "+
+				"revision",
 				"rollout_revision", g.revision, "reason", reason)
 		}
 	}
@@ -125,7 +126,8 @@ func (g *rolloutGate) open() {
 	}
 
 	g.reason.Store(nil)
-	g.logger.Info("the new rollout revision has reached the mesh", "rollout_revision", g.revision)
+	g.logger.Info("this node has contacted the mesh with its new rollout revision",
+		"rollout_revision", g.revision)
 }
 
 const noLeaderYet = "this node has not caught up with a leader. Check what the update changed in its " +

@@ -150,7 +150,8 @@ func (s *selfCheck) restartWarnings(ctx context.Context, now time.Time) []*iapme
 
 	text := strings.Join(problems, "; ")
 	if text != s.logged && ctx.Err() == nil {
-		s.logger.Warn("a restart of this node would probably fail", "reason", text)
+		s.logger.Warn("the periodic self-check found a problem that would probably prevent this node from "+
+			"restarting", "reason", text)
 		s.logged = text
 	}
 	return []*iapmeshv1.Warning{{Kind: iapmeshv1.WarningKind_WARNING_KIND_RESTART, Subject: s.nodeID,

@@ -65,12 +65,12 @@ func (s *viewSource) afterFirstView(run func(context.Context) error) func(contex
 func (l *local) updateIdentity(v *state.View) {
 	// A release that lacks a feature in use must not start on this data directory.
 	if err := l.id.RaiseFormat(v.FeaturesInUse()); err != nil {
-		l.quiet.Error("could not save which features the data directory needs", "error", err)
+		l.quiet.Error("cannot save the list of features that the data directory requires", "error", err)
 	}
 
 	// Once the node acknowledges a new CA, peers that know only that CA must be able to verify the node.
 	if err := l.id.FollowAuthorities(l.cert, v.Keyring); err != nil {
-		l.logger.Error("could not save the certificate's new chain", "error", err)
+		l.logger.Error("cannot save this node's updated certificate chain", "error", err)
 	}
 	if err := l.id.SetControlNodes(leaderclient.ControlNodes(v.Keyring)); err != nil {
 		l.logger.Error("cannot save the addresses of the control nodes", "error", err)

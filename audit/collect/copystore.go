@@ -329,7 +329,8 @@ func (r *receiver) mark(lane string, p *part) error {
 		p.deleted = now
 	}
 	if lane == deletedLane {
-		r.a.cfg.Logger.Info("another aggregator has deleted audit records that this one never had", "aggregator",
+		r.a.cfg.Logger.Info("another aggregator has already deleted audit records that were never replicated "+
+			"to this one", "aggregator",
 			r.peer, "peer", l.node, "run", l.run.String(), "to", p.to.Size()-1)
 	}
 	return l.replaceMarker(p)

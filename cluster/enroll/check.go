@@ -89,7 +89,7 @@ func (s checkServer) CheckJoin(
 
 	resp, err := s.checks.Decide(ctx, body, source)
 	if err != nil {
-		s.logger.Info("dry run of a join refused", "source", source.String(), "key", body.KeyId, "error", err)
+		s.logger.Info("refused a dry-run join request", "source", source.String(), "key", body.KeyId, "error", err)
 		return nil, err
 	}
 

@@ -105,7 +105,7 @@ func (t *tracker) recheck(linger map[string]time.Duration, logger *slog.Logger) 
 		} else {
 			c.abort()
 		}
-		logger.Info("peer connection ended", "proto", c.proto, "remote", c.RemoteAddr().String(),
+		logger.Info("closed a connection to a peer", "proto", c.proto, "remote", c.RemoteAddr().String(),
 			"reason", err.Error())
 	}
 }

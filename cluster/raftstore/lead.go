@@ -110,7 +110,8 @@ func (s *Store) RunAsLeader(ctx context.Context, f func(context.Context, store.T
 		default:
 		}
 
-		s.cfg.Logger.Warn("the leader's tasks ended while it was still the leader", "term", uint64(term), "error",
+		s.cfg.Logger.Warn("the leader's background tasks stopped unexpectedly while it was still the leader",
+			"term", uint64(term), "error",
 			err)
 		if err := s.TransferLeadership(ctx); err != nil {
 			if err := s.pause(ctx, leadRetryDelay); err != nil { // no other member can take over, so rerun f

@@ -68,8 +68,8 @@ func (s *Store) setAside(runErr error) error {
 		return fmt.Errorf("move the old state aside: %w", err)
 	}
 	s.cfg.Logger.Error(
-		"this control node's state was moved away; start the node again, and the leader sends it the current "+
-			"state", "aside", newDir, "because", runErr)
+		"this control node's Raft state was moved aside; restart the node to receive the current state from "+
+			"the leader", "aside", newDir, "because", runErr)
 	return nil
 }
 
@@ -81,7 +81,8 @@ func (s *Store) endRewritten(snapshot io.Reader) {
 	}
 	if r, ok := snapshot.(*openingReader); ok {
 		if err := os.RemoveAll(filepath.Join(s.snaps.dir, r.id)); err != nil {
-			s.cfg.Logger.Error("cannot move the leader's snapshot away", "snapshot", r.id, "error", err)
+			s.cfg.Logger.Error("cannot delete the snapshot that was received from the leader",
+				"snapshot", r.id, "error", err)
 		}
 	}
 	wait.Signal(s.rewritten) // if the channel is full, Run has already been signaled

@@ -39,7 +39,8 @@ func (r *Replica) Run(ctx context.Context) error {
 			}
 		}
 
-		r.cfg.Logger.Log(ctx, failures.Fail(r.cfg.Now()), "stopped following a control node", "source", source,
+		r.cfg.Logger.Log(ctx, failures.Fail(r.cfg.Now()), "state replication from a control node stopped",
+			"source", source,
 			"revision", r.Revision().String(), "error", err)
 		_ = wait.Sleep(ctx, wait.Jitter(backoff.Next()))
 	}

@@ -133,7 +133,7 @@ func TestReleaseChartRolloutFromPreviousRelease(t *testing.T) {
 
 	k.step("the new image", chartUpgrade+waitForRollout)
 	k.awaitVoters()
-	k.Does("kubectl logs mesh-0 | grep 'new rollout revision has reached the mesh'")
+	k.Does("kubectl logs mesh-0 | grep 'has contacted the mesh with its new rollout revision'")
 }
 
 // TestReleaseChartRolloutStopsAtCutOffPod cuts off new pods, as a NetworkPolicy might after a label changes.

@@ -138,7 +138,7 @@ func (s teams) requireRefusalsOnlyFor(caller, host string) {
 	var refusals []string
 	harness.Eventually(s.t, harness.DoneWithin, "the node logs the refusal", func() error {
 		refusals = slices.DeleteFunc(strings.Split(s.mesh.Named("ctl").Out.String(), "\n"), func(line string) bool {
-			return !strings.Contains(line, "administrator refused") || !strings.Contains(line, "by="+caller)
+			return !strings.Contains(line, "refused an administrator's API call") || !strings.Contains(line, "by="+caller)
 		})
 		if len(refusals) == 0 {
 			return errors.New("there is none")

@@ -40,5 +40,5 @@ func TestStalledRolloutIsLoggedWithEtcd(t *testing.T) {
 
 	mesh.Heal("us")
 	updated.AwaitReady()
-	log.await(0, `msg="the new rollout revision has reached the mesh"`, "node=us-1")
+	log.await(0, `msg="this node has contacted the mesh with its new rollout revision"`, "node=us-1")
 }

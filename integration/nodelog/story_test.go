@@ -132,7 +132,7 @@ func TestPersistentFailuresAreLoggedAsWarnings(t *testing.T) {
 
 	log.await(before, noQuorum, "node=ap-1")
 	log.await(before, "level=WARN msg=raft", "node=ap-1")
-	log.await(before, `level=WARN msg="stopped following a control node"`, "node=edge-1")
+	log.await(before, `level=WARN msg="state replication from a control node stopped"`, "node=edge-1")
 	log.await(before, `level=WARN msg="connection to the aggregator lost; trying again"`, "node=edge-1")
 	log.await(before, `level=WARN msg="cannot replicate audit records from another aggregator; retrying"`,
 		"node=store-1")

@@ -117,7 +117,8 @@ func (c *Controller) announceTransfer(ctx context.Context, to string) {
 	ctx, cancel := context.WithTimeout(ctx, receiptTimeout)
 	defer cancel()
 	if err := receipt.Save(ctx, &iapmeshv1.TransferLeadershipResponse{From: c.NodeID}); err != nil {
-		c.Logger.Warn("cannot store the receipt of a leadership transfer", "error", err)
+		c.Logger.Warn("cannot store the result of a leadership transfer, so a retried request cannot report it",
+			"error", err)
 	}
 }
 

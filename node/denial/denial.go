@@ -344,7 +344,7 @@ func (d *Denials) drop() {
 		}
 		// A recovery commits the denial in a new epoch, in which CheckDenial rejects it.
 		if v.Keyring.Refuses(&h.Denial) {
-			d.Logger.Info("signed denial is committed", "kind", h.Kind, "value", h.Value, "revision",
+			d.Logger.Info("the mesh has committed a signed revocation", "kind", h.Kind, "value", h.Value, "revision",
 				v.Revision.String())
 			continue
 		}
@@ -353,7 +353,7 @@ func (d *Denials) drop() {
 	}
 
 	if err := d.replace(left); err != nil {
-		d.Logger.Error("could not save the signed denials", "error", err)
+		d.Logger.Error("cannot save the pending signed revocations to disk", "error", err)
 	}
 }
 

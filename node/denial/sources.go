@@ -31,7 +31,7 @@ func (d *Denials) saveSources() {
 	}
 
 	if err := d.writeSources(sources); err != nil {
-		d.Logger.Warn("cannot save the source addresses of signed denials", "error", err)
+		d.Logger.Warn("cannot save the client IP addresses of pending signed revocations", "error", err)
 	}
 }
 
@@ -56,7 +56,7 @@ func (d *Denials) writeSources(sources map[string]netip.Addr) error {
 func (d *Denials) loadSources() {
 	sources, err := d.readSources()
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		d.Logger.Warn("cannot read the source addresses of signed denials", "error", err)
+		d.Logger.Warn("cannot read the client IP addresses of pending signed revocations", "error", err)
 	}
 	for _, h := range d.held {
 		h.source = sources[h.key()]

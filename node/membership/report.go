@@ -64,7 +64,7 @@ func (m *Membership) report(ctx context.Context) error {
 			break
 		}
 
-		m.Quiet.Debug("report stream ended", "error", err)
+		m.Quiet.Debug("the status report stream to the leader ended", "error", err)
 		pause := leaderclient.RetryEvery
 		if fault.Is(err, fault.Conflict) {
 			m.setDuplicate(err)

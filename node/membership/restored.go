@@ -189,7 +189,8 @@ func (m *Membership) checkForRestore(ctx context.Context, timeout time.Duration)
 			return
 		}
 		if err := m.acceptRestore(v, s, m.isNewSeed(v, s)); err != nil {
-			m.Quiet.Warn("found a restore that this node does not accept", "address", s.address, "error", err)
+			m.Quiet.Warn("a control node reports a snapshot restore that this node rejects",
+				"address", s.address, "error", err)
 		}
 	})
 	closeAll()

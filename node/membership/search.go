@@ -158,7 +158,7 @@ func (m *Membership) certifiedByCA(s *server) bool {
 		err = m.verifyRestore(v, s.restore, true)
 	}
 	if err != nil {
-		m.Quiet.Warn("found a control node that this node cannot verify", "address", s.address, "error", err)
+		m.Quiet.Warn("cannot verify the identity of a control node", "address", s.address, "error", err)
 	}
 	return err == nil
 }

@@ -143,7 +143,7 @@ func (m *Membership) contactAll(
 		r := <-results
 		if r.err != nil {
 			if ctx.Err() == nil {
-				m.Quiet.Info("found no control node at an address", "address", r.address, "error", r.err)
+				m.Quiet.Info("no control node responded at this address", "address", r.address, "error", r.err)
 			}
 			continue
 		}

@@ -372,7 +372,7 @@ func (m *Membership) writeStatus(st state.MembershipStatus) {
 		err = identity.WriteFile(m.Identity.Path(statusFile), data)
 	}
 	if err != nil {
-		m.Logger.Warn("could not save that this node was removed or quarantined", "error", err)
+		m.Logger.Warn("cannot save this node's removed or quarantined status to disk", "error", err)
 	}
 }
 
@@ -416,7 +416,7 @@ func (m *Membership) clearStatus(st *state.MembershipStatus) {
 
 	path := m.Identity.Path(statusFile)
 	if err := os.Remove(path); err != nil && !errors.Is(err, fs.ErrNotExist) {
-		m.Logger.Warn("could not delete the file that says that this node was removed or quarantined", "file", path,
+		m.Logger.Warn("cannot delete the saved removed or quarantined status of this node", "file", path,
 			"error", err)
 	}
 }

@@ -84,7 +84,7 @@ func (x *exchange) notAdmitted(err error) {
 		x.denial, _ = errors.AsType[*gate.Denial](err)
 		x.refuseRate(rateErr)
 	case !errors.As(err, &x.denial):
-		x.logger().Warn("cannot record a decision", "error", err)
+		x.logger().Warn("cannot write the audit record of an access decision; refusing the request", "error", err)
 		x.refuse(notRecorded)
 	case errors.Is(err, gate.ErrStaleGroups) && x.program != nil:
 		x.invalid = err
@@ -141,7 +141,8 @@ func (x *exchange) prepare() bool {
 		who := assertion.Subject{Session: s.ID}
 		who.Identity, who.Until = x.permit.Identity()
 		if x.assertion, err = x.p.cfg.Issuer.For(x.req.View, who, x.req.Route, x.req.Host); err != nil {
-			x.logger().Warn("cannot sign an assertion", "error", err)
+			x.logger().Warn("cannot sign the identity assertion for the application; refusing the request",
+				"error", err)
 			x.refuse(cannotAssert.after(err))
 			return false
 		}

@@ -331,7 +331,7 @@ func (x *exchange) unanswered(err error) {
 		x.refuse(loginRefused.after(err))
 		return
 	case errors.Is(err, gate.ErrNotRecorded):
-		x.logger().Warn("cannot record a decision", "error", err)
+		x.logger().Warn("cannot write the audit record of an access decision; refusing the request", "error", err)
 		x.refuse(notRecorded)
 		return
 	case x.pastGRPCDeadline() && !upstream.Unreached(err):

@@ -370,7 +370,8 @@ func (j *job) logIdle(k *keyring.Key) {
 	}
 	j.said = line
 	if k.Rotator == j.r.Node {
-		j.logger.Info("this node rotates the key from now on", "key", k.ID, "next", keyring.NextRotation(*k))
+		j.logger.Info("this node is now responsible for the scheduled rotation of a provisioning key",
+			"key", k.ID, "next", keyring.NextRotation(*k))
 		return
 	}
 	j.logger.Warn("this node is not the key's rotator: choose it with iapmesh key schedule", "key", k.ID,

@@ -112,7 +112,7 @@ func (v *Verifier) Run(ctx context.Context) error {
 				}
 				fetches.Go(func() {
 					if err := s.Fetch(ctx); err != nil && ctx.Err() == nil {
-						v.cfg.Logger.Warn("cannot fetch the keys of a platform: tokens of its services may be refused",
+						v.cfg.Logger.Warn("cannot fetch a token issuer's signing keys; its service tokens may be refused",
 							"source", s.name, "error", err)
 					}
 				})

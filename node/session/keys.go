@@ -299,7 +299,7 @@ func (k *Keys) announce(ctx context.Context, key *ownKey) error {
 		return fmt.Errorf("announce session key %s: %w", key.kid, err)
 	}
 	k.metrics.announce.WithLabelValues("ok").Inc()
-	k.cfg.Logger.Info("session key announced", "kid", key.kid, "revision", at.String())
+	k.cfg.Logger.Info("published a new session signing key", "kid", key.kid, "revision", at.String())
 	known := *key
 	known.announced = at
 	k.mu.Lock()

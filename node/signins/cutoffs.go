@@ -45,7 +45,8 @@ func (s *SignIns) noteRefusal(ctx context.Context, term store.Term, in *iapmeshv
 	if !s.inheritedCheck(in) {
 		refusal := offline.Refusal(IdentityOf(in.Identity).Provider(), in.SessionId, in.SignedInAt.AsTime())
 		if err := s.cutOff(ctx, refusal); err != nil {
-			s.cfg.Logger.Warn("cannot record a refused refresh", "session_id", in.SessionId, "error", err)
+			s.cfg.Logger.Warn("cannot record that an identity provider refused to refresh a session",
+				"session_id", in.SessionId, "error", err)
 		}
 	}
 

@@ -77,8 +77,9 @@ func (s *SignIns) revokeRecentUsers(ctx context.Context, provider string, names,
 			_, _, err = s.cfg.Revoke(ctx, "provider/"+provider, &iapmeshv1.RevokeRequest{Value: subject,
 				Reason: reasonIdle, Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_USER})
 		default:
-			s.cfg.Logger.WarnContext(ctx, "too many idle users reported: a queued sign-in of this user "+
-				"ends only when it reaches the leader", "provider", provider, "subject", subject)
+			s.cfg.Logger.WarnContext(ctx, "an identity provider reported too many users without a session; a "+
+				"queued sign-in of this user is ended only once it reaches the leader", "provider", provider, "subject",
+				subject)
 		}
 		if err != nil {
 			return fmt.Errorf("revoke user %s: %w", subject, err)

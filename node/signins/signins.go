@@ -498,7 +498,8 @@ func (s *SignIns) Sweep(ctx context.Context) error {
 
 	for node, count := range users {
 		if count > maxPerNode {
-			s.cfg.Logger.Warn("too many users have signed in at one proxy: access and diff do not know all of them",
+			s.cfg.Logger.Warn("too many users signed in at one proxy; some are omitted from access reviews and "+
+				"previews",
 				"peer", node, "forgotten", count-maxPerNode)
 		}
 	}

@@ -269,7 +269,8 @@ func (k *Connector) offer(ctx context.Context, l *link, accepted func()) (waitin
 
 	_ = c.SetDeadline(time.Time{}) // if c is closed, the next write fails too
 	if err := adopt(c, protocols[question[0]], []byte{yes}); err != nil {
-		k.Logger.Debug("connection not handed over", "peer", l.Node, "reason", err)
+		k.Logger.Debug("cannot use a reverse connection for the protocol that the peer asked for", "peer", l.Node,
+			"reason", err)
 		_, _ = c.Write([]byte{no}) // if this fails, the caller only waits a little longer
 		abort(c)
 	} else {

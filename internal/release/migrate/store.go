@@ -56,7 +56,8 @@ func (w Watcher) Watch(ctx context.Context, after store.Revision) iter.Seq2[stor
 				c, old, err = w.Read(ctx)
 				read = c.Revision
 				if old && err != nil {
-					w.Logger.Error("cannot use this revision of the state", "revision", read.String(), "error", err)
+					w.Logger.Error("cannot convert this revision of the old-format state; skipping it",
+						"revision", read.String(), "error", err)
 					continue
 				}
 			}

@@ -240,7 +240,8 @@ func (s *Service) openMesh(
 		return nil
 	})
 	if err == nil && opened != nil {
-		s.Logger.Info("restoration confirmed: the mesh is open", "by", by, "epoch", opened.Statement.NewEpoch,
+		s.Logger.Info("an administrator confirmed the restore; the mesh is serving requests again",
+			"by", by, "epoch", opened.Statement.NewEpoch,
 			"revision", at.String())
 	}
 	return at, err

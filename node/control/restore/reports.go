@@ -186,7 +186,8 @@ func (s *Service) denialReportBatch(
 
 	if err == nil && writes > 0 {
 		s.restoredDenials.add(budget, writes)
-		s.Logger.Warn("a node reported denials that the restored state lacks", "peer", body.NodeId, "records",
+		s.Logger.Warn("a node reported revocations that are missing from the restored state",
+			"peer", body.NodeId, "records",
 			writes, "revision", at.String())
 	}
 	return more, err

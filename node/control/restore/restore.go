@@ -264,7 +264,8 @@ func (s *Service) beginRestoration(
 	}
 
 	if !r.Statement.DryRun && record.Phase == keyring.RestorationRunning {
-		s.Logger.Warn("mesh closed: a snapshot is being restored", "by", by, "resumed", !started, "snapshot",
+		s.Logger.Warn("the mesh refuses requests while a snapshot is being restored",
+			"by", by, "resumed", !started, "snapshot",
 			hex.EncodeToString(r.Statement.Digest), "of_revision", r.Revision.String(), "revision", at.String())
 	}
 	return record, nil

@@ -100,7 +100,7 @@ func (s *Service) RotateAssertionKeys(ctx context.Context, v *state.View) error 
 				return s.announceAssertion(t, key, region, selector, t.View.Keyring.SigningKeys)
 			})
 		if err == nil {
-			s.Logger.Info("assertion key announced", "key_region", region, "selector", selector)
+			s.Logger.Info("published a new assertion signing key", "key_region", region, "selector", selector)
 		}
 		errs = append(errs, err) // continue with the other groups
 	}

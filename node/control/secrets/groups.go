@@ -49,7 +49,7 @@ func (s *Service) reconcileGroup(ctx context.Context, v *state.View, needs group
 	}
 
 	if err == nil {
-		s.Logger.Info("recipient group updated", "group", name, "removed", len(needs.gone))
+		s.Logger.Info("updated the members of a secret encryption group", "group", name, "removed", len(needs.gone))
 	}
 	return err
 }

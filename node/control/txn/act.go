@@ -199,7 +199,8 @@ func (s *Series) end(ctx context.Context, await bool) {
 		err = w.deletePending(ctx, []string{s.key})
 	}
 	if err != nil {
-		w.Logger.Debug("an audit record waits in the replicated state", "error", err)
+		w.Logger.Debug("an audit record stays in the replicated state until it can be written to the audit log",
+			"error", err)
 	}
 
 	for i, d := range s.committed {

@@ -112,7 +112,7 @@ func (c *Controller) Run(ctx context.Context) {
 		case errors.Is(err, errInProgress):
 			c.wait(ctx, 0)
 		case err != nil:
-			c.config.Log.Error("sync failed", "error", err)
+			c.config.Log.Error("cannot sync Ingresses with the mesh", "error", err)
 			c.lastSync.Store(&err)
 			c.wait(ctx, backoff)
 			backoff = min(2*backoff+debounce, resync)

@@ -92,7 +92,8 @@ func (r *Recorder) Record(source netip.Addr, refusal *audit.Record) {
 		r.Count(source, refusal)
 	}
 
-	r.cfg.Logger.Info("administrator refused", "by", record.Actor.Subject, "source", record.SourceIP,
+	r.cfg.Logger.Info("refused an administrator's API call",
+		"by", record.Actor.Subject, "source", record.SourceIP,
 		"call", cmp.Or(record.Detail["call"], record.Detail["action"]), "request_id", record.RequestID,
 		"reason", record.Reason)
 }

@@ -62,7 +62,7 @@ func touch(ctx context.Context, w *txn.Writer, key string, obsolete ...string) {
 	if fault.Is(err, fault.Unavailable) { // the call coincided with an election
 		level = slog.LevelInfo
 	}
-	w.Logger.Log(ctx, level, "cannot record the time of an administrator's call", "record", key, "error", err)
+	w.Logger.Log(ctx, level, "cannot update an administrator's last activity time", "record", key, "error", err)
 }
 
 // timeOf returns the time in a record, or the zero time if the record is corrupt.

@@ -54,7 +54,7 @@ func (a Admin) TestWebhook(
 	res := s.post(ctx, d)
 	// Only log this error, because returning it would make the client send another message.
 	if err := s.store(ctx, d, res); err != nil {
-		s.logger.Warn("cannot store the result of a test message", "group", d.group, "error", err)
+		s.logger.Warn("cannot store the delivery result of a webhook test message", "group", d.group, "error", err)
 	}
 
 	s.mu.Lock()

@@ -59,7 +59,7 @@ func (r *Request) Report(err error) Failure {
 
 	id := r.Writer.Header().Get(HeaderRequestID)
 	if f.Err != nil && fault.Is(f.Err, fault.Internal) {
-		r.Logger.ErrorContext(r.HTTP.Context(), "sign-in step failed", "step", r.HTTP.URL.Path, "host", r.Host,
+		r.Logger.ErrorContext(r.HTTP.Context(), "internal error during sign-in", "step", r.HTTP.URL.Path, "host", r.Host,
 			"request_id", id, "error", f.Err)
 	}
 	if f.RequestID == "" && !r.Recorded {
