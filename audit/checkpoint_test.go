@@ -140,7 +140,7 @@ func referenceRoot(leaves [][]byte) [32]byte {
 	}
 }
 
-func TestTreeMatchesRFC6962AndResumesFromEdge(t *testing.T) {
+func TestMerkleTreeMatchesRFC6962AndResumesFromSavedState(t *testing.T) {
 	t.Parallel()
 	tree := audit.NewTree()
 	var leaves [][]byte

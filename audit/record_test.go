@@ -90,7 +90,7 @@ func TestAppendJSONReplacesUnrepresentableValues(t *testing.T) {
 
 // Records are hashed byte for byte, so their encoding must never change. The encoder scans strings in
 // 8-byte words, so the test tries every byte value at every position.
-func TestEachByteIsEscapedAtEachPosition(t *testing.T) {
+func TestAppendStringEncodesEveryByteTheSameAtAnyOffset(t *testing.T) {
 	for c := range 256 {
 		char := string([]byte{byte(c)})
 		want := char
@@ -124,7 +124,7 @@ func TestEncodingAllocatesNothing(t *testing.T) {
 	}
 }
 
-func TestClipFitsWorstCaseRecordIntoMaxBody(t *testing.T) {
+func TestClipTruncatesLargestRecordToMaxBodySize(t *testing.T) {
 	t.Parallel()
 	worst := strings.Repeat("\x01", 5_000)
 	r := fullRecord()
@@ -165,7 +165,7 @@ func TestDecodeRejectsOversizedAndMalformedInput(t *testing.T) {
 	}
 }
 
-func TestParseID(t *testing.T) {
+func TestParseIDAcceptsValidAndRejectsMalformedIDs(t *testing.T) {
 	t.Parallel()
 	id := audit.ID{Node: "n1", Run: "r", Seq: 1 << 60}
 	if got, err := audit.ParseID(id.String()); got != id || err != nil {

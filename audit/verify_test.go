@@ -52,7 +52,7 @@ func verify(frames ...[]audit.Frame) audit.Report {
 	return v.Report()
 }
 
-func TestVerifierProvesIntactLog(t *testing.T) {
+func TestVerifierAcceptsIntactLog(t *testing.T) {
 	t.Parallel()
 	r := verify(auditLog(t, run, 35, nil))
 	got := r.Runs[0]

@@ -16,7 +16,7 @@ import (
 
 // Every new record kind needs an entry in WhoWrites that says which nodes may write it. A kind without an
 // entry is not accepted from any node.
-func TestWhoWritesCoversEveryRecordKind(t *testing.T) {
+func TestEveryRecordKindDeclaresWhichNodesMayWriteIt(t *testing.T) {
 	t.Parallel()
 	file, err := parser.ParseFile(token.NewFileSet(), "record.go", nil, parser.SkipObjectResolution)
 	if err != nil {

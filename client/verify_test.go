@@ -315,7 +315,7 @@ func TestVerifierFollowsKeyRotationAndRevocation(t *testing.T) {
 	})
 }
 
-func TestVerifierWithUnreachableKeys(t *testing.T) {
+func TestVerifierUsesCachedKeysForAnHourIfKeyServersAreDown(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := newFakeKeyServer(t)
 		key := m.publishKey("k1")

@@ -31,7 +31,7 @@ func page(t *testing.T, name string) string {
 
 var yamlBlock = regexp.MustCompile("(?ms)^ *```yaml\n(.*?)^ *```$")
 
-func TestExamplesParse(t *testing.T) {
+func TestYAMLExamplesInDocsParseAndCompile(t *testing.T) {
 	t.Parallel()
 	pages, err := filepath.Glob("*.md")
 	if err != nil {
@@ -99,7 +99,7 @@ func parseExample(t *testing.T, at, text string) (docs []resource.Document) {
 	return docs
 }
 
-func TestEachPresetHasAPage(t *testing.T) {
+func TestEachIdentityProviderPresetHasDocsPage(t *testing.T) {
 	t.Parallel()
 	for _, preset := range resource.PresetNames() {
 		if !strings.Contains(page(t, "identity-providers/"+preset+".md"), "\npreset: "+preset+"\n") {
@@ -111,7 +111,7 @@ func TestEachPresetHasAPage(t *testing.T) {
 	}
 }
 
-func TestEveryFieldOfNodeYAMLIsExplained(t *testing.T) {
+func TestEveryNodeYAMLFieldIsDocumented(t *testing.T) {
 	t.Parallel()
 	rows := firstCells(section(t, page(t, "configuration.md"), "## node.yaml"))
 	for _, field := range yamlPaths(reflect.TypeFor[node.Config](), "") {
@@ -128,7 +128,7 @@ func TestEveryFieldOfNodeYAMLIsExplained(t *testing.T) {
 	}
 }
 
-func TestEveryFieldOfEachKindIsExplained(t *testing.T) {
+func TestEveryFieldOfEachResourceKindIsDocumented(t *testing.T) {
 	t.Parallel()
 	text := page(t, "configuration.md")
 	specs := map[string]reflect.Type{

@@ -101,9 +101,9 @@ func TestLinksResolve(t *testing.T) {
 	}
 }
 
-// TestReleasedLinksResolve checks the links in released programs, alerts and deployment files, which users still
+// TestReleasedLinksResolveInCurrentManual checks the links in released programs, alerts and deployment files, which users still
 // follow after the manual has changed. Lines of the list must not be removed.
-func TestReleasedLinksResolve(t *testing.T) {
+func TestReleasedLinksResolveInCurrentManual(t *testing.T) {
 	t.Parallel()
 	pages := markdownPages(t, os.DirFS(".."))
 	for link := range strings.FieldsSeq(page(t, "testdata/released-links.txt")) {
@@ -114,7 +114,7 @@ func TestReleasedLinksResolve(t *testing.T) {
 	}
 }
 
-func TestBrokenLinksAreFound(t *testing.T) {
+func TestLinkCheckerDetectsBrokenLinks(t *testing.T) {
 	t.Parallel()
 	got := brokenLinks(t, fstest.MapFS{
 		"README.md": {Data: []byte("[a](docs/a.md#meshyaml-cors) [b](docs/b.md) [c](https://example.com/c.md)\n")},

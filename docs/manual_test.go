@@ -54,9 +54,9 @@ func TestShellExamplesSetTheirVariables(t *testing.T) {
 	}
 }
 
-// TestDecisionsAreListedAndCitedOnesExist also checks citations in Go comments, because TestLinksResolve
+// TestDecisionRecordsAreIndexedAndCitationsResolve also checks citations in Go comments, because TestLinksResolve
 // only reads Markdown.
-func TestDecisionsAreListedAndCitedOnesExist(t *testing.T) {
+func TestDecisionRecordsAreIndexedAndCitationsResolve(t *testing.T) {
 	t.Parallel()
 	index, known := page(t, "decisions/README.md"), map[string]bool{}
 	for name := range markdownPages(t, os.DirFS("decisions")) {

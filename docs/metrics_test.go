@@ -128,8 +128,8 @@ func alertRules(t *testing.T) (rules []alertRule) {
 }
 
 // An alert resolves when its series disappear, which looks like a recovery, so each critical alert needs a
-// test case for that. TestAlerts in e2e runs the cases.
-func TestEachCriticalAlertHasACaseForDisappearingSeries(t *testing.T) {
+// test case for that. TestAlertRulesPassPromtoolChecksAndUnitTests in e2e runs the cases.
+func TestEachCriticalAlertIsTestedWithDisappearingSeries(t *testing.T) {
 	t.Parallel()
 	cases := page(t, "../deploy/prometheus/outages_test.yaml")
 

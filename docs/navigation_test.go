@@ -22,7 +22,7 @@ func TestEachPageIsInTheNavigation(t *testing.T) {
 
 	pages := markdownPages(t, os.DirFS("."))
 	for name := range pages {
-		// Decision pages are exempt: TestDecisionsAreListedAndCitedOnesExist checks that their own index lists
+		// Decision pages are exempt: TestDecisionRecordsAreIndexedAndCitationsResolve checks that their own index lists
 		// them.
 		if !slices.Contains(listed, name) && !strings.HasPrefix(name, "decisions/0") {
 			t.Errorf("%s is not in the navigation: add it to nav in mkdocs.yml", name)

@@ -56,7 +56,7 @@ func TestRemovedMetricsAreListedInCompatTable(t *testing.T) {
 	}
 }
 
-func TestUpgradingLinksToTheTablesOfOldNames(t *testing.T) {
+func TestUpgradeGuideLinksToTablesOfOldNames(t *testing.T) {
 	t.Parallel()
 	text := section(t, page(t, "upgrading-older.md"), "### Names of 0.1")
 	for _, table := range []string{"commands", "fields", "rpcs", "metrics"} {

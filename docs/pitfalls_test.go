@@ -35,7 +35,7 @@ func TestJWKSExamplesUseTheApplicationsHost(t *testing.T) {
 }
 
 // A reader who copies a runbook's commands must get back every role that install.md gave the lost machine.
-func TestRunbooksRestoreAllRoles(t *testing.T) {
+func TestRunbookCommandsRestoreAllNodeRoles(t *testing.T) {
 	t.Parallel()
 	roles := regexp.MustCompile(`--(?:grant|roles) (\S+)`)
 	want := roles.FindStringSubmatch(page(t, "install.md"))[1]

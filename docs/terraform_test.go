@@ -13,7 +13,7 @@ import (
 )
 
 // The Terraform modules reject any node.yaml key that is not in their list, so the list must be complete.
-func TestTerraformKnowsEveryKeyOfNodeYAML(t *testing.T) {
+func TestTerraformModulesListEveryNodeYAMLKey(t *testing.T) {
 	t.Parallel()
 	const file, levels = "../deploy/terraform/modules/node-keys/node-keys.txt", 5
 	want := keysBelow(reflect.TypeFor[node.Config](), "")

@@ -120,8 +120,8 @@ func TestBrowserSignsInAcrossRegionsAndSignsOut(t *testing.T) {
 	b.opensAFrame(west)
 }
 
-// TestBrowserSignInKeepsURL opens a link with a long query and a fragment, and fills in the provider's form.
-func TestBrowserSignInKeepsURL(t *testing.T) {
+// TestBrowserSignInPreservesQueryAndFragment opens a link with a long query and a fragment, and fills in the provider's form.
+func TestBrowserSignInPreservesQueryAndFragment(t *testing.T) {
 	t.Parallel()
 	path, err := exec.LookPath("chromium-headless-shell")
 	if err != nil {

@@ -32,10 +32,10 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev/ca"
 )
 
-// TestClientInterop accesses applications with third-party clients that know nothing about the mesh. Each
+// TestClientInteropThirdPartyClientsAuthenticateWithToken accesses applications with third-party clients that know nothing about the mesh. Each
 // client sends a token, as docs/clients.md describes. Between two requests of each client, the node that it
 // talks to is killed.
-func TestClientInterop(t *testing.T) {
+func TestClientInteropThirdPartyClientsAuthenticateWithToken(t *testing.T) {
 	apps := os.Getenv("IAPMESH_APPS")
 	if apps == "" {
 		t.Skip("make e2e-apps runs this test")

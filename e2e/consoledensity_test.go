@@ -13,8 +13,8 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// TestConsoleShowsTwelveRows checks how much of the main lists is visible at 1280×800 without scrolling.
-func TestConsoleShowsTwelveRows(t *testing.T) {
+// TestConsoleListsShowTwelveRowsWithoutScrolling checks how much of the main lists is visible at 1280×800 without scrolling.
+func TestConsoleListsShowTwelveRowsWithoutScrolling(t *testing.T) {
 	t.Parallel()
 	const wantRows, allRows = 12, 20
 	b := openCheckedBrowser(t)

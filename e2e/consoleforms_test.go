@@ -8,8 +8,8 @@ import (
 	"github.com/chromedp/chromedp/kb"
 )
 
-// TestConsoleForms completes each of the console's forms by keyboard.
-func TestConsoleForms(t *testing.T) {
+// TestConsoleFormsCanBeCompletedByKeyboard completes each of the console's forms by keyboard.
+func TestConsoleFormsCanBeCompletedByKeyboard(t *testing.T) {
 	t.Parallel()
 	b := openCheckedBrowser(t)
 	west := b.mesh.In("eu-west")

@@ -10,9 +10,9 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// TestConsoleLaptopLayout checks the pages for a long recording and for a route with many rules at
+// TestConsoleRecordingAndRoutePagesFitLaptopScreen checks the pages for a long recording and for a route with many rules at
 // 1280×800, by keyboard.
-func TestConsoleLaptopLayout(t *testing.T) {
+func TestConsoleRecordingAndRoutePagesFitLaptopScreen(t *testing.T) {
 	t.Parallel()
 	b := openCheckedBrowser(t)
 	s := startSSHStoryIn(t, func(testing.TB) *harness.DevMesh { return b.mesh }, recordsContent)

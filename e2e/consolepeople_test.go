@@ -18,8 +18,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 )
 
-// TestConsoleUsersAndDevices finds a user, blocks and unblocks their laptop, and follows the steps that add a node.
-func TestConsoleUsersAndDevices(t *testing.T) {
+// TestConsoleFindsUserAndBlocksAndUnblocksDevice finds a user, blocks and unblocks their laptop, and follows the steps that add a node.
+func TestConsoleFindsUserAndBlocksAndUnblocksDevice(t *testing.T) {
 	t.Parallel()
 	b := openCheckedBrowser(t)
 	m, west := b.mesh, b.mesh.In("eu-west")

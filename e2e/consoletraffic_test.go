@@ -15,8 +15,8 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// TestConsoleTraffic follows a failing route from the overview to its audit records, by keyboard.
-func TestConsoleTraffic(t *testing.T) {
+// TestConsoleLinksFailingRouteToItsAuditRecords follows a failing route from the overview to its audit records, by keyboard.
+func TestConsoleLinksFailingRouteToItsAuditRecords(t *testing.T) {
 	t.Parallel()
 	b := openCheckedBrowser(t)
 	m, west := b.mesh, b.mesh.In("eu-west")

@@ -22,9 +22,9 @@ import (
 
 const trackerHost = "tracker.localhost"
 
-// TestApplicationSignsInWithSAML posts a large form with unusual fields from the application's own identity
+// TestApplicationsOwnSAMLSignInWorksThroughProxy posts a large form with unusual fields from the application's own identity
 // provider, which must succeed, and then posts the form from an untrusted site, which must be refused.
-func TestApplicationSignsInWithSAML(t *testing.T) {
+func TestApplicationsOwnSAMLSignInWorksThroughProxy(t *testing.T) {
 	t.Parallel()
 	f := startFormTest(t)
 	const callback = "/saml/acs?tenant=a%26b&x"
@@ -40,8 +40,8 @@ func TestApplicationSignsInWithSAML(t *testing.T) {
 	}
 }
 
-// TestCrossSiteForms covers the less common ways in which a form arrives from another site.
-func TestCrossSiteForms(t *testing.T) {
+// TestCrossSiteFormsAreDeliveredOrRefusedInEdgeCases covers the less common ways in which a form arrives from another site.
+func TestCrossSiteFormsAreDeliveredOrRefusedInEdgeCases(t *testing.T) {
 	if os.Getenv("IAPMESH_APPS") == "" {
 		t.Skip("make e2e-apps runs this test")
 	}

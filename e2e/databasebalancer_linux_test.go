@@ -42,7 +42,7 @@ listen databases
 	return route
 }
 
-func TestMySQLInteropBehindBalancer(t *testing.T) {
+func TestMySQLInteropBehindBalancerKillsOnlyTargetConnection(t *testing.T) {
 	apps := os.Getenv("IAPMESH_APPS")
 	if apps == "" {
 		t.Skip("make e2e-apps runs this test")
@@ -149,7 +149,7 @@ func connectsWithTwin(
 	return nil, 0, nil, nil
 }
 
-func TestPostgresInteropBehindBalancer(t *testing.T) {
+func TestPostgresInteropBehindBalancerCancelsStatement(t *testing.T) {
 	if os.Getenv("IAPMESH_APPS") == "" {
 		t.Skip("make e2e-apps runs this test")
 	}

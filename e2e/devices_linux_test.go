@@ -27,10 +27,10 @@ const (
 	queryAndFragment = "?tab=a%20b#/view/1?c=(d)"
 )
 
-// TestDeviceInChromium follows the device instructions that `iapmesh dev` prints. It is the short form of
-// TestDeviceInterop. Administrators then sign in to the same mesh, first without and then with a managed
+// TestChromiumAuthenticatesWithDeviceCertificate follows the device instructions that `iapmesh dev` prints. It is the short form of
+// TestDeviceInteropBrowsersPresentDeviceCertificate. Administrators then sign in to the same mesh, first without and then with a managed
 // device.
-func TestDeviceInChromium(t *testing.T) {
+func TestChromiumAuthenticatesWithDeviceCertificate(t *testing.T) {
 	t.Parallel()
 	program(t, "chromium", "debian")
 	m := harness.StartMesh(t)
@@ -56,7 +56,7 @@ func TestDeviceInChromium(t *testing.T) {
 	b.requiresAnAdministratorsDevice()
 }
 
-// The hosts of TestDeviceInterop. Only a wildcard in the nodes' certificate covers deviceHost.
+// The hosts of TestDeviceInteropBrowsersPresentDeviceCertificate. Only a wildcard in the nodes' certificate covers deviceHost.
 const (
 	deviceHost  = "device.corp.localhost"
 	laptopsHost = "laptops.corp.localhost" // allows only managed devices
@@ -64,9 +64,9 @@ const (
 	nginxHost   = "nginx.corp.localhost"   // like mixedHost, but behind nginx
 )
 
-// TestDeviceInterop has real browsers present a device certificate that OpenSSL issued. HAProxy passes TCP
+// TestDeviceInteropBrowsersPresentDeviceCertificate has real browsers present a device certificate that OpenSSL issued. HAProxy passes TCP
 // through on a single port, and nginx is the ingress for one application.
-func TestDeviceInterop(t *testing.T) {
+func TestDeviceInteropBrowsersPresentDeviceCertificate(t *testing.T) {
 	if os.Getenv("IAPMESH_APPS") == "" {
 		t.Skip("make e2e-apps runs this test")
 	}

@@ -42,7 +42,7 @@ type sitesStory struct {
 	postgres        *postgresStory
 }
 
-func TestSitesBehindNATAndSquid(t *testing.T) {
+func TestSitesBehindNATConnectThroughSquidProxy(t *testing.T) {
 	t.Parallel()
 	if _, err := os.Stat(squidProgram); err != nil {
 		harness.Lacks(t, "squid")

@@ -27,9 +27,9 @@ const (
 	leadWithin = time.Minute // the failover budget is 1.5 s, but a busy machine takes longer; the test logs the actual time
 )
 
-// TestLeaderKilledUnderLoad kills the leader's process with SIGKILL while users browse and administrators
+// TestKillingLeaderUnderLoadLosesNoWritesOrAuditRecords kills the leader's process with SIGKILL while users browse and administrators
 // write.
-func TestLeaderKilledUnderLoad(t *testing.T) {
+func TestKillingLeaderUnderLoadLosesNoWritesOrAuditRecords(t *testing.T) {
 	m := harness.StartMesh(t)
 	leader := m.Leader(t)
 	t.Logf("the leader is in %s", leader.Name)

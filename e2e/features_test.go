@@ -81,10 +81,10 @@ func neverServes(n *harness.MixedNode, u harness.Member) {
 	})
 }
 
-// TestFeatureGate runs the latest release and the current build alongside a simulated next release, whose
+// TestNewFeatureIsRefusedWhileAnyNodeRunsOlderRelease runs the latest release and the current build alongside a simulated next release, whose
 // routes have a new field. Each change also denies ana, so a node that ignored the change would wrongly
 // serve her.
-func TestFeatureGate(t *testing.T) {
+func TestNewFeatureIsRefusedWhileAnyNodeRunsOlderRelease(t *testing.T) {
 	old, next := harness.Released(t), buildNextRelease(t) // build before the parallel tests start, so as not to slow them down
 	t.Parallel()
 	m := harness.StartMixedMesh(t, next, harness.JoinableBy(version.PreviousRelease))

@@ -25,9 +25,9 @@ const (
 	slowFileMemoryLimit  = 1 << 20
 )
 
-// TestLargeFiles uploads and downloads files through a node. The node's memory must not grow with the file
+// TestLargeFilesTransferWithBoundedMemory uploads and downloads files through a node. The node's memory must not grow with the file
 // size, or while users and applications are slow.
-func TestLargeFiles(t *testing.T) {
+func TestLargeFilesTransferWithBoundedMemory(t *testing.T) {
 	t.Parallel()
 	size := 256 << 20
 	if os.Getenv("IAPMESH_APPS") != "" {

@@ -19,9 +19,9 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// TestHTTP2Conformance runs h2spec against a node and against Go's own HTTP/2 server, on which the node is
+// TestNodePassesH2specCasesThatGoServerPasses runs h2spec against a node and against Go's own HTTP/2 server, on which the node is
 // built. The node may fail a case only if Go's server fails it too and docs/protocols.md lists it.
-func TestHTTP2Conformance(t *testing.T) {
+func TestNodePassesH2specCasesThatGoServerPasses(t *testing.T) {
 	t.Parallel()
 	program, err := filepath.Abs("../.build/tools/bin/h2spec")
 	if err != nil {

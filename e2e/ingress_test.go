@@ -23,10 +23,10 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev/ca"
 )
 
-// TestIngressInterop has real ingresses check each request with a node (forward authentication), using the
+// TestIngressInteropForwardAuthWorksWithRealIngresses has real ingresses check each request with a node (forward authentication), using the
 // configurations in docs/ingress.md. It tests Debian's and conda-forge's builds, because Debian's are years
 // older and behave differently.
-func TestIngressInterop(t *testing.T) {
+func TestIngressInteropForwardAuthWorksWithRealIngresses(t *testing.T) {
 	if os.Getenv("IAPMESH_APPS") == "" {
 		t.Skip("make e2e-apps runs this test")
 	}

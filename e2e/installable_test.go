@@ -29,8 +29,8 @@ const notesPage = `<!doctype html><link rel="manifest" href="/manifest.webmanife
 fetch("/api").then(r => "API " + r.status, () => "offline").then(text => document.body.append(text))
 </script>`
 
-// TestInstallableApps runs the recipe for installable web applications in docs/applications.md.
-func TestInstallableApps(t *testing.T) {
+// TestInstallableAppsLoadManifestOnlyIfItIsPublic runs the recipe for installable web applications in docs/applications.md.
+func TestInstallableAppsLoadManifestOnlyIfItIsPublic(t *testing.T) {
 	if os.Getenv("IAPMESH_APPS") == "" {
 		t.Skip("make e2e-apps runs this test")
 	}

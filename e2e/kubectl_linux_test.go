@@ -27,9 +27,9 @@ type kubectlStory struct {
 
 const kubeHost = "prod.localhost"
 
-// TestKubectl covers what needs only an API server. TestKubectlWithPods covers the features that need
+// TestKubectlAccessesAPIServerAsSignedInUser covers what needs only an API server. TestKubectlWithPods covers the features that need
 // running pods.
-func TestKubectl(t *testing.T) {
+func TestKubectlAccessesAPIServerAsSignedInUser(t *testing.T) {
 	t.Parallel()
 	cluster := harness.StartKubeAPI(t)
 	s := startKubectlStory(t, cluster, cluster.MakesToken)

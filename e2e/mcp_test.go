@@ -42,9 +42,9 @@ type mcpUse struct {
 	Tools                      []string
 }
 
-// TestMCPInterop uses the official MCP clients, servers and conformance suite. `make e2e` runs some of the
+// TestMCPInteropWorksWithOfficialClientsAndServers uses the official MCP clients, servers and conformance suite. `make e2e` runs some of the
 // cases, and `make e2e-apps` runs all of them.
-func TestMCPInterop(t *testing.T) {
+func TestMCPInteropWorksWithOfficialClientsAndServers(t *testing.T) {
 	t.Parallel()
 	m, all := startMCPMesh(t), os.Getenv("IAPMESH_APPS") != ""
 	servers := map[string]struct{ host, allowed, refused, answer string }{

@@ -16,9 +16,9 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// TestMCPInteropWithToolRule connects the MCP Inspector and mcp-remote for a user who may use two tools of a server
+// TestMCPInteropWithToolRuleExposesOnlyAllowedTools connects the MCP Inspector and mcp-remote for a user who may use two tools of a server
 // that declares all capabilities.
-func TestMCPInteropWithToolRule(t *testing.T) {
+func TestMCPInteropWithToolRuleExposesOnlyAllowedTools(t *testing.T) {
 	t.Parallel()
 	clients := os.Getenv("IAPMESH_MCP_CLIENTS")
 	if clients == "" {

@@ -15,9 +15,9 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// TestMySQL tests Debian's MariaDB with its own client tools and the Go driver. TestMySQLInterop covers
+// TestMySQLRouteServesMariaDBToolsAndGoDriver tests Debian's MariaDB with its own client tools and the Go driver. TestMySQLInteropWorksWithOtherServersAndClients covers
 // other servers and clients.
-func TestMySQL(t *testing.T) {
+func TestMySQLRouteServesMariaDBToolsAndGoDriver(t *testing.T) {
 	t.Parallel()
 	s := startMySQLStory(t, mariaDB(t))
 	s.choosesTheAccount()
@@ -31,7 +31,7 @@ func TestMySQL(t *testing.T) {
 
 const mariaJDBC = "/usr/share/java/mariadb-java-client.jar"
 
-func TestMySQLInterop(t *testing.T) {
+func TestMySQLInteropWorksWithOtherServersAndClients(t *testing.T) {
 	apps := os.Getenv("IAPMESH_APPS")
 	if apps == "" {
 		t.Skip("make e2e-apps runs this test")
@@ -231,10 +231,10 @@ func (s *mysqlStory) endsStatements() {
 	s.ana.hasRecorded(`error=interrupted event=result .*sql=SELECT BENCHMARK`, `event=cancel .*process=\d+`)
 }
 
-// TestMySQLSpeed compares a mysql:// route with a tcp:// route, for a dump of IAPMESH_DUMP_MB megabytes
+// TestMySQLSpeedStaysWithinBudgetRelativeToTCPRoute compares a mysql:// route with a tcp:// route, for a dump of IAPMESH_DUMP_MB megabytes
 // (default 1000) and a restore of a tenth of that. The dump may take at most twice as long. The restore has
 // no time limit, because it is throttled once it exceeds the user's event budget.
-func TestMySQLSpeed(t *testing.T) {
+func TestMySQLSpeedStaysWithinBudgetRelativeToTCPRoute(t *testing.T) {
 	if os.Getenv("IAPMESH_APPS")+os.Getenv("IAPMESH_DUMP_MB") == "" {
 		t.Skip("make e2e-apps runs this test")
 	}

@@ -23,7 +23,7 @@ func longInOwnNetwork(t *testing.T) bool {
 	return harness.InOwnNetwork(t)
 }
 
-func TestBehindNATWithKubectl(t *testing.T) {
+func TestBehindNATWithKubectlServesAndAuditsRequests(t *testing.T) {
 	if !longInOwnNetwork(t) {
 		return
 	}
@@ -41,7 +41,7 @@ func TestBehindNATWithKubectl(t *testing.T) {
 	p.hasRecorded("prod", "decision", "pods")
 }
 
-func TestBehindNATWithSSH(t *testing.T) {
+func TestBehindNATWithSSHServesAndAuditsSessions(t *testing.T) {
 	if !longInOwnNetwork(t) {
 		return
 	}
@@ -60,7 +60,7 @@ func TestBehindNATWithSSH(t *testing.T) {
 	s.does("scp up " + deploy + ":relayed; scp " + deploy + ":relayed down; cmp up down")
 }
 
-func TestBehindNATWithPostgres(t *testing.T) {
+func TestBehindNATWithPostgresServesAndAuditsQueries(t *testing.T) {
 	if !longInOwnNetwork(t) {
 		return
 	}

@@ -11,9 +11,9 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// TestBehindNATThroughARelay sends users to a proxy that the plant cannot connect to, so their traffic must
+// TestBehindNATThroughARelayServesUsersOfUnreachableProxy sends users to a proxy that the plant cannot connect to, so their traffic must
 // be relayed.
-func TestBehindNATThroughARelay(t *testing.T) {
+func TestBehindNATThroughARelayServesUsersOfUnreachableProxy(t *testing.T) {
 	if !longInOwnNetwork(t) {
 		return
 	}

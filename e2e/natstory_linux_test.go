@@ -42,7 +42,7 @@ type natStory struct {
 	tcp     net.Listener // upstream of the TCP route; the test accepts its connections
 }
 
-// TestBehindNAT is the short form of TestBehindNATSoak.
+// TestBehindNAT is the short form of TestBehindNATSoakSurvivesProxyRestartsAndCrashes.
 func TestBehindNAT(t *testing.T) {
 	t.Parallel()
 	if !harness.InOwnNetwork(t) {
@@ -59,7 +59,7 @@ func TestBehindNAT(t *testing.T) {
 	s.replacesDroppedConnections(harness.DoneWithin) // the kernel alone would take 150 s or more to notice
 }
 
-func TestBehindNATSoak(t *testing.T) {
+func TestBehindNATSoakSurvivesProxyRestartsAndCrashes(t *testing.T) {
 	if !longInOwnNetwork(t) {
 		return
 	}

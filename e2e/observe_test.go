@@ -15,9 +15,9 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// TestAlerts runs promtool to validate the alerting rules and the recording rules for old metric names, and
+// TestAlertRulesPassPromtoolChecksAndUnitTests runs promtool to validate the alerting rules and the recording rules for old metric names, and
 // to unit-test them against sample series.
-func TestAlerts(t *testing.T) {
+func TestAlertRulesPassPromtoolChecksAndUnitTests(t *testing.T) {
 	t.Parallel()
 	if _, err := exec.LookPath("promtool"); err != nil {
 		harness.Lacks(t, "promtool, which is in Debian's package prometheus")

@@ -17,9 +17,9 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// TestWebAppInterop uses real web applications in a browser, behind the routes that docs/applications.md
+// TestWebAppInteropRealApplicationsWorkBehindDocumentedRoutes uses real web applications in a browser, behind the routes that docs/applications.md
 // shows. The test's scripts call each page's own code, which then sends its usual requests.
-func TestWebAppInterop(t *testing.T) {
+func TestWebAppInteropRealApplicationsWorkBehindDocumentedRoutes(t *testing.T) {
 	apps := os.Getenv("IAPMESH_APPS")
 	if apps == "" {
 		t.Skip("make e2e-apps runs this test")

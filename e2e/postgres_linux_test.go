@@ -22,9 +22,9 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// TestPostgres tests Debian's PostgreSQL with its own client tools and pgx. TestPostgresInterop covers
+// TestPostgresRouteServesClientToolsAndPgx tests Debian's PostgreSQL with its own client tools and pgx. TestPostgresInteropWorksWithOtherVersionsAndClients covers
 // other versions and clients.
-func TestPostgres(t *testing.T) {
+func TestPostgresRouteServesClientToolsAndPgx(t *testing.T) {
 	t.Parallel()
 	s := startPostgresStory(t, debianPostgres(t))
 	s.choosesTheRole()
@@ -38,7 +38,7 @@ func TestPostgres(t *testing.T) {
 	s.endsStatements()
 }
 
-func TestPostgresInterop(t *testing.T) {
+func TestPostgresInteropWorksWithOtherVersionsAndClients(t *testing.T) {
 	if os.Getenv("IAPMESH_APPS") == "" {
 		t.Skip("make e2e-apps runs this test")
 	}
@@ -280,12 +280,12 @@ func (s *postgresStory) endsStatements() {
 	s.mesh.VerifiesAuditLog()
 }
 
-// TestPostgresSpeed compares a postgres:// route with a tcp:// route, across two regions. Only the
+// TestPostgresSpeedOfDumpIsAtLeastHalfOfBaseline compares a postgres:// route with a tcp:// route, across two regions. Only the
 // postgres:// route uses TLS to the database. IAPMESH_DUMP_MB sets the size of the dump.
 //
 // The dump must reach at least half the speed, with constant memory, and each statement may cost one disk
 // sync.
-func TestPostgresSpeed(t *testing.T) {
+func TestPostgresSpeedOfDumpIsAtLeastHalfOfBaseline(t *testing.T) {
 	if os.Getenv("IAPMESH_APPS")+os.Getenv("IAPMESH_DUMP_MB") == "" {
 		t.Skip("make e2e-apps runs this test")
 	}

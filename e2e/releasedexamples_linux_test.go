@@ -32,9 +32,9 @@ var (
 	yamlExample = regexp.MustCompile("(?ms)^ *```yaml\n(.*?)^ *```$")
 )
 
-// TestExamplesOfReleasedManuals checks that the current build accepts the configuration examples in the
+// TestConfigExamplesFromEveryReleasedManualAreAccepted checks that the current build accepts the configuration examples in the
 // manual of every release.
-func TestExamplesOfReleasedManuals(t *testing.T) {
+func TestConfigExamplesFromEveryReleasedManualAreAccepted(t *testing.T) {
 	t.Parallel()
 	if !harness.InOwnNetwork(t) { // The examples name real hosts, which the leader would otherwise contact.
 		return

@@ -28,9 +28,9 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev/ca"
 )
 
-// TestSAMLInterop signs in and out with the SAML provider in apps/saml.mjs, which verifies the mesh's
+// TestSAMLInteropSignsInAndOutWithRealProvider signs in and out with the SAML provider in apps/saml.mjs, which verifies the mesh's
 // signatures and encrypts its own responses.
-func TestSAMLInterop(t *testing.T) {
+func TestSAMLInteropSignsInAndOutWithRealProvider(t *testing.T) {
 	apps := os.Getenv("IAPMESH_APPS")
 	if apps == "" {
 		t.Skip("make e2e-apps runs this test")

@@ -17,9 +17,9 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev/mesh"
 )
 
-// TestSessionLifecycleInBrowser signs in once and uses three applications in three regions, each in its own
+// TestSessionLifecycleInBrowserOutlastsTokenLifetime signs in once and uses three applications in three regions, each in its own
 // tab, for longer than a token's lifetime. The user must not have to sign in again until she signs out.
-func TestSessionLifecycleInBrowser(t *testing.T) {
+func TestSessionLifecycleInBrowserOutlastsTokenLifetime(t *testing.T) {
 	path, err := exec.LookPath("chromium-headless-shell")
 	if err != nil {
 		harness.Lacks(t, "chromium-headless-shell")
@@ -120,9 +120,9 @@ func TestSessionLifecycleInBrowser(t *testing.T) {
 	}
 }
 
-// TestSessionLifecycleAtIdP checks how sessions react to each answer that an identity provider can give
+// TestSessionLifecycleAtIdPFollowsProviderResponses checks how sessions react to each answer that an identity provider can give
 // about a sign-in, and to a provider that does not answer.
-func TestSessionLifecycleAtIdP(t *testing.T) {
+func TestSessionLifecycleAtIdPFollowsProviderResponses(t *testing.T) {
 	d := startWorkday(t)
 	var all []harness.Region
 	for _, r := range d.Regions {

@@ -11,7 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
-func TestSingleSignOnGitea(t *testing.T) {
+func TestSingleSignOnGiteaLogsInMeshUser(t *testing.T) {
 	r := startRecipe(t, "Gitea", "git")
 	if r == nil {
 		return
@@ -103,7 +103,7 @@ func expectNoInheritedGiteaSession(r *recipe) {
 	}
 }
 
-func TestSingleSignOnDjango(t *testing.T) {
+func TestSingleSignOnDjangoLogsInMeshUser(t *testing.T) {
 	r := startRecipe(t, "Django", "django")
 	if r == nil {
 		return
@@ -149,7 +149,7 @@ urlpatterns += [
 	r.expectSignOut()
 }
 
-func TestSingleSignOnJupyterHub(t *testing.T) {
+func TestSingleSignOnJupyterHubLogsInMeshUser(t *testing.T) {
 	r := startRecipe(t, "JupyterHub", "jupyter")
 	if r == nil {
 		return
@@ -204,7 +204,7 @@ c.Spawner.args = ["--allow-root", "--LabApp.expose_app_in_browser=True", "--LabA
 	r.expectSignOut()
 }
 
-func TestSingleSignOnSuperset(t *testing.T) {
+func TestSingleSignOnSupersetLogsInMeshUserWithRole(t *testing.T) {
 	r := startRecipe(t, "Superset", "superset")
 	if r == nil {
 		return

@@ -21,8 +21,8 @@ const (
 	recordsInput   = "audit: {content: true, input: true}\n"
 )
 
-// TestSSH covers everyday SSH use through the mesh. TestSSHInterop covers other tools and rarer cases.
-func TestSSH(t *testing.T) {
+// TestSSHSessionsAreProxiedAndRecorded covers everyday SSH use through the mesh. TestSSHInteropSupportsFileCopyAnsibleAndForwarding covers other tools and rarer cases.
+func TestSSHSessionsAreProxiedAndRecorded(t *testing.T) {
 	t.Parallel()
 	if exec.Command("/usr/bin/python3", "-c", "import paramiko").Run() != nil {
 		harness.Lacks(t, "python3-paramiko")
@@ -209,7 +209,7 @@ func (s *sshStory) lastRequest() string {
 	return ids[len(ids)-1][1]
 }
 
-func TestSSHInterop(t *testing.T) {
+func TestSSHInteropSupportsFileCopyAnsibleAndForwarding(t *testing.T) {
 	if os.Getenv("IAPMESH_APPS") == "" {
 		t.Skip("make e2e-apps runs this test")
 	}

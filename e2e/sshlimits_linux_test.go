@@ -21,9 +21,9 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// TestSSHInteropUnderAMemoryCap has ana stall four connections in both directions. Their SSH windows add up
+// TestSSHInteropUnderAMemoryCapClosesStalledConnection has ana stall four connections in both directions. Their SSH windows add up
 // to 960 MiB, while the kernel lets the node grow by only 600 MiB.
-func TestSSHInteropUnderAMemoryCap(t *testing.T) {
+func TestSSHInteropUnderAMemoryCapClosesStalledConnection(t *testing.T) {
 	if os.Getenv("IAPMESH_APPS") == "" {
 		t.Skip("make e2e-apps runs this test")
 	}
@@ -111,9 +111,9 @@ func capMemory(t *testing.T, pid int, room uint64) (check func()) {
 	}
 }
 
-// TestStalledWatchesUnderAMemoryCap has ana open endless Kubernetes watches without reading them, until she
+// TestStalledWatchesUnderAMemoryCapAreLimitedWhileOthersAreServed has ana open endless Kubernetes watches without reading them, until she
 // is refused. Their HTTP/2 windows add up to 4 GiB, while the kernel lets the node grow by only 1.5 GiB.
-func TestStalledWatchesUnderAMemoryCap(t *testing.T) {
+func TestStalledWatchesUnderAMemoryCapAreLimitedWhileOthersAreServed(t *testing.T) {
 	if os.Getenv("IAPMESH_APPS") == "" {
 		t.Skip("make e2e-apps runs this test")
 	}

@@ -24,8 +24,8 @@ import (
 // budget is 250 ms; the test logs the measured time.
 const cutWithin = 30 * time.Second
 
-// TestDevQuickstart follows the first steps of someone who has just cloned the repository.
-func TestDevQuickstart(t *testing.T) {
+// TestDevQuickstartStartsMeshThatServesUsersInEveryRegion follows the first steps of someone who has just cloned the repository.
+func TestDevQuickstartStartsMeshThatServesUsersInEveryRegion(t *testing.T) {
 	t.Parallel()
 	started := time.Now()
 	m := harness.StartMesh(t)

@@ -36,9 +36,9 @@ type tcpStory struct {
 	localPort string // local port on which the user's programs reach the database
 }
 
-// TestTCPInterop runs real clients and servers over TCP routes. Who may connect, and what closes a
+// TestTCPInteropKeepsPsqlAndSSHConnectedUntilSignOut runs real clients and servers over TCP routes. Who may connect, and what closes a
 // connection, is covered by the packages' own tests.
-func TestTCPInterop(t *testing.T) {
+func TestTCPInteropKeepsPsqlAndSSHConnectedUntilSignOut(t *testing.T) {
 	if os.Getenv("IAPMESH_APPS") == "" {
 		t.Skip("make e2e-apps runs this test")
 	}

@@ -21,9 +21,9 @@ import (
 	"github.com/iapmesh/iapmesh/internal/version"
 )
 
-// TestRollingUpgrade upgrades a mesh from the latest release to the current build under load, one node at a
+// TestRollingUpgradeAndRollbackSucceedUnderLoad upgrades a mesh from the latest release to the current build under load, one node at a
 // time, and then rolls it back in a different order.
-func TestRollingUpgrade(t *testing.T) {
+func TestRollingUpgradeAndRollbackSucceedUnderLoad(t *testing.T) {
 	t.Parallel()
 	upgradesAndRollsBack(t, harness.Released(t), version.PreviousRelease)
 }

@@ -11,9 +11,9 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// TestWindowsUnderWine runs the Windows build under Debian's Wine, together with the Linux versions of ssh
+// TestWindowsUnderWineCLIWorksWithSSHAndPostgresClients runs the Windows build under Debian's Wine, together with the Linux versions of ssh
 // and pgx.
-func TestWindowsUnderWine(t *testing.T) {
+func TestWindowsUnderWineCLIWorksWithSSHAndPostgresClients(t *testing.T) {
 	if os.Getenv("IAPMESH_APPS") == "" {
 		t.Skip("make e2e-apps runs this test")
 	}

@@ -166,7 +166,7 @@ func TestPrivateProxyRejoinsAfter90DaysAndControlNodeReplacement(t *testing.T) {
 	}
 }
 
-func TestExpiredProxyReboundWhileOffGetsNoRequestsUntilItRejoins(t *testing.T) {
+func TestExpiredProxyMovedToNewKeyGetsNoRequestsUntilItRejoins(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	control, front := mesh.In("eu-west"), mesh.AddNode("front", "proxy")

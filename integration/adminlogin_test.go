@@ -158,7 +158,7 @@ func TestAdminLoginAndConsoleRequireMFAAndACR(t *testing.T) {
 	}
 }
 
-func TestAdminLoginLastsOnlyAsLongAsItsMFA(t *testing.T) {
+func TestAdminLoginCertificateExpiresWhenMFABecomesTooOld(t *testing.T) {
 	t.Parallel()
 	mesh := startSSOMesh(t, "eu-west")
 	mesh.SetConsoleRoles(ssoRoles + ", mfa: 20m")
@@ -175,7 +175,7 @@ func TestAdminLoginLastsOnlyAsLongAsItsMFA(t *testing.T) {
 	owner.hasEnded("it has expired")
 }
 
-func TestAdminLoginAndConsoleRequireDevice(t *testing.T) {
+func TestAdminLoginAndConsoleRequireDeviceCertificate(t *testing.T) {
 	t.Parallel()
 	mesh, ctx := startSSOMesh(t, "eu-west"), t.Context()
 	laptops, phones, impostor := newMDM(t, "Laptops"), newMDM(t, "Phones"), newMDM(t, "Laptops")
@@ -310,7 +310,7 @@ func TestAdminLoginChecksServiceToken(t *testing.T) {
 	}
 }
 
-func TestAdminSessionReflectsChangesToItsService(t *testing.T) {
+func TestServiceAdminSessionFollowsRoleChangeAndEndsOnRevocation(t *testing.T) {
 	t.Parallel()
 	mesh := startCIMesh(t, "eu-west")
 	job := mesh.job(mesh.token())
@@ -344,7 +344,7 @@ func TestAdminSessionSurvivesLeaderChangeAndCARotation(t *testing.T) {
 	must.Do(t, mesh.job(mesh.token()).write())
 }
 
-func TestAdminSessionEndsWithRestore(t *testing.T) {
+func TestRestoreInvalidatesAdminSessions(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		restore       func(*ciMesh, nodetest.Snapshot)

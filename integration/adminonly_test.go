@@ -34,7 +34,7 @@ func (m *ciMesh) reports(text string) (warnings int, checks []*iapmeshv1.Check) 
 	return strings.Count(strings.Join(applied.Warnings, "\n"), text), checks
 }
 
-func TestAdminOnlyClearsServiceWarningAndKeepsLoginWorking(t *testing.T) {
+func TestAdminOnlyTokenRuleClearsServiceWarningAndStillAllowsLogin(t *testing.T) {
 	t.Parallel()
 	mesh := startCIMesh(t, "eu-west")
 	mesh.Apply("{kind: Route, name: notes, hosts: [notes.localhost], answer: {status: 200}, " +

@@ -147,7 +147,7 @@ func wantErrorWith(t *testing.T, err error, texts ...string) {
 
 func errorOfLogin(_ *profile.Profile, err error) error { return err }
 
-func TestAdminSessionHasCurrentRoleAndNamesThePerson(t *testing.T) {
+func TestAdminSessionUsesCurrentRoleAndIsAuditedUnderUserName(t *testing.T) {
 	t.Parallel()
 	mesh := startSSOMesh(t, "eu-west")
 	owner, viewer := mesh.login(ssoOwner), mesh.login(ssoViewer)
@@ -180,7 +180,7 @@ func TestAdminSessionHasCurrentRoleAndNamesThePerson(t *testing.T) {
 	wantErrorWith(t, errorOfLogin(mesh.newLogin().Person(t.Context(), ssoOwner)), "console.command_line")
 }
 
-func TestAdminSessionEndsWithBlockAndCannotLiftIt(t *testing.T) {
+func TestBlockedAdminLosesSessionAndCannotUnblockSelf(t *testing.T) {
 	t.Parallel()
 	mesh := startSSOMesh(t, "eu-west")
 	owner := mesh.login(ssoOwner)
@@ -342,10 +342,10 @@ func TestAdminSessionWorksAtAggregatorsButNotAtProxies(t *testing.T) {
 	mesh.awaitAuditRecord(ssoOwner, audit.ActionReadRecording, "")
 }
 
-// TestEveryRPCEnforcesAdminSessionRules calls every RPC with an empty request. All must refuse a blocked
+// TestEveryRPCRefusesBlockedAdminAndOnlyListedOnesNeedStoredProfile calls every RPC with an empty request. All must refuse a blocked
 // owner, and only the listed RPCs may require a stored profile. The second call uses a viewer's session, so
 // that RPCs which only owners may call are not executed.
-func TestEveryRPCEnforcesAdminSessionRules(t *testing.T) {
+func TestEveryRPCRefusesBlockedAdminAndOnlyListedOnesNeedStoredProfile(t *testing.T) {
 	t.Parallel()
 	mesh := startSSOMesh(t, "eu-west")
 	viewer, blocked := mesh.login(ssoViewer), mesh.login(ssoOwner)

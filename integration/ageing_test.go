@@ -26,7 +26,7 @@ import (
 
 // A mesh whose operator does nothing but follow the warnings must still restart, admit a proxy and restore
 // its backups. If this test fails, add a warning or fix the product. Do not give the operator more to do.
-func TestAgedMeshRecovers(t *testing.T) {
+func TestAgedMeshCanRestartAndRestoreIfOperatorFollowsWarnings(t *testing.T) {
 	t.Parallel()
 	for _, days := range []int{30, 100, 400} {
 		t.Run(fmt.Sprint(days, " days"), func(t *testing.T) {

@@ -124,7 +124,7 @@ func setWebhook(t *testing.T, mesh *nodetest.Mesh, address string) {
 	}
 }
 
-func TestAccessRequestPages(t *testing.T) {
+func TestUserRequestsTemporaryAccessAndApproverGrantsItInPortal(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 
@@ -295,7 +295,7 @@ func (a portalUser) callsTool(name string) pageResponse {
 
 // A leader that loses its quorum may have the approval in its Raft log, and commit it when the other nodes
 // return. The page must therefore not say that the approval failed.
-func TestUnconfirmedApprovalIsNotReportedAsFailed(t *testing.T) {
+func TestApprovalDuringQuorumLossIsNotReportedAsFailed(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	mesh.Apply(`{kind: TemporaryGroup, name: root, requesters: [dev/engineering], approvers: [dev/finance], max: 2h}`)

@@ -120,7 +120,7 @@ func TestStoppingAggregatorExportsItsLastRecords(t *testing.T) {
 }
 
 // Only the final report can tell the leader whether the last records were exported.
-func TestFinalReportCountsUnexportedRecords(t *testing.T) {
+func TestStoppingAggregatorReportsUnexportedRecordsToLeader(t *testing.T) {
 	t.Parallel()
 	var down atomic.Bool
 	siem := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {

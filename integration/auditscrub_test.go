@@ -58,7 +58,7 @@ func TestLostAuditLogWarnsUntilOwnerAcceptsLoss(t *testing.T) {
 	mesh.Eventually("the warning about the lost records is gone", func() bool { return !warns() })
 }
 
-func TestKilledProxyWarnsUntilItsMissingEndIsAccepted(t *testing.T) {
+func TestKilledProxyCausesWarningUntilItsAuditLogLossIsAccepted(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	proxy := mesh.AddNode("px", "proxy")

@@ -90,7 +90,7 @@ func awaitFinding(t *testing.T, mesh *nodetest.Mesh, about, want string) {
 	})
 }
 
-func TestDoctorFindsUntrustedHTTPBalancer(t *testing.T) {
+func TestDoctorDetectsHTTPLoadBalancerMissingFromTrustedProxies(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	balancer := httpBalancer(t, mesh.In("eu-west").Config().Listen.Proxy)
@@ -102,7 +102,7 @@ func TestDoctorFindsUntrustedHTTPBalancer(t *testing.T) {
 	mesh.Eventually("doctor's finding about trusted_proxies is gone", func() bool { return len(findingsAbout(t, mesh, "trusted_proxies")) == 0 })
 }
 
-func TestDoctorFindsTCPBalancerThatHidesAddresses(t *testing.T) {
+func TestDoctorDetectsTCPLoadBalancerThatHidesClientAddresses(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	balancer := tcpBalancer(t, mesh.In("eu-west").Config().Listen.Proxy)

@@ -10,7 +10,7 @@ import (
 
 // All nodes of a test mesh share one certificate, which covers the console's host, so doctor must report
 // the proxy that holds it.
-func TestDoctorNamesProxyWithConsoleCertificate(t *testing.T) {
+func TestDoctorReportsProxyWhoseCertificateCoversConsoleHost(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.StartWithConsole(t, "eu-west")
 	mesh.AddNode("us-east", "proxy")

@@ -40,7 +40,7 @@ func cutBothWays(mesh *nodetest.Mesh, a *nodetest.Region, others ...*nodetest.Re
 	}
 }
 
-func TestRevocationCrossesCutLink(t *testing.T) {
+func TestRevocationReachesNodesPartitionedOnlyFromLeader(t *testing.T) {
 	t.Parallel()
 	mesh := startWithStableLeader(t)
 	leader, voter := mesh.Leader(), mesh.Follower()
@@ -60,7 +60,7 @@ func TestRevocationCrossesCutLink(t *testing.T) {
 
 // The proxy's view stays fresh, but only the leader can recheck a sign-in. The proxy must therefore renew
 // sessions as it does without a leader.
-func TestSessionsAreRenewedBehindCutLink(t *testing.T) {
+func TestProxyPartitionedFromLeaderStillRenewsSessions(t *testing.T) {
 	t.Parallel()
 	mesh := startWithStableLeader(t)
 	leader, voter := mesh.Leader(), mesh.Follower()
@@ -75,7 +75,7 @@ func TestSessionsAreRenewedBehindCutLink(t *testing.T) {
 	proxy.EventuallyServes(ana)
 }
 
-func TestRestartedControlNodeIsReadyOnlyOnceCurrent(t *testing.T) {
+func TestRestartedControlNodeIsReadyOnlyAfterCatchingUp(t *testing.T) {
 	t.Parallel()
 	mesh := startWithStableLeader(t)
 	leader, voter := mesh.Leader(), mesh.Follower()
@@ -98,7 +98,7 @@ func TestRestartedControlNodeIsReadyOnlyOnceCurrent(t *testing.T) {
 	}
 }
 
-func TestElectionTimeoutOutlastsShortPartition(t *testing.T) {
+func TestLongElectionTimeoutPreventsFailoverDuringShortPartition(t *testing.T) {
 	t.Parallel()
 	mesh := startWithStableLeader(t)
 	leader := mesh.Leader()

@@ -13,7 +13,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestDenialRevokesUserAndNodeWithoutLeader(t *testing.T) {
+func TestSignedDenialRevokesUserAndNodeWithoutLeader(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	edge := mesh.AddNodeWith("edge", nodetest.NodeOptions{Region: "ap-south"})

@@ -184,7 +184,7 @@ func TestDeviceCheckIgnoresClientCertificateHeaders(t *testing.T) {
 	}
 }
 
-func TestRevokedDeviceFailsTheCheck(t *testing.T) {
+func TestDeviceCheckRejectsRevokedDevice(t *testing.T) {
 	t.Parallel()
 	m := startDeviceMesh(t, "eu-west")
 	const blocked = "This device is blocked"
@@ -239,7 +239,7 @@ func TestRevokedDeviceFailsTheCheck(t *testing.T) {
 	m.wantPage("not on the list", third.confirm(third.visit("/managed")), http.StatusOK, served)
 }
 
-func TestDeviceIsIdentifiedByDNSName(t *testing.T) {
+func TestDeviceAuthorityCanIdentifyDevicesByDNSSAN(t *testing.T) {
 	t.Parallel()
 	m := startDeviceMesh(t, "eu-west")
 	c := m.computer(m.issue(m.laptops, "", func(c *x509.Certificate) { c.DNSNames = []string{"WS1.corp.test"} }))

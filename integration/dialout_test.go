@@ -34,7 +34,7 @@ func diagnose(t *testing.T, mesh *nodetest.Mesh) (checks []*iapmeshv1.Check) {
 	return checks
 }
 
-func TestDialOutProxyServesItsRegion(t *testing.T) {
+func TestRequestsReachUpstreamBehindDialOutProxy(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	eu, us := mesh.In("eu-west"), mesh.AddNode("us-east", "proxy")

@@ -71,7 +71,7 @@ func TestLeaderWithStalledDiskIsReplacedAndCanStop(t *testing.T) {
 	}
 }
 
-func TestLeaderWithStalledSpoolStepsDownAndRecovers(t *testing.T) {
+func TestLeaderWithStalledAuditSpoolStepsDownAndRecovers(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu", "us", "ap")
 	old, follower := mesh.Leader(), mesh.Follower()

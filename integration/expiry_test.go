@@ -15,7 +15,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestWarningsBeforeCertificatesExpire(t *testing.T) {
+func TestExpiringDeviceCAAndClientCertificateCauseWarnings(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.StartWithDevices(t, "eu-west")
 	home := mesh.In("eu-west")
@@ -42,7 +42,7 @@ func TestWarningsBeforeCertificatesExpire(t *testing.T) {
 	awaitWarnings(t, mesh)
 }
 
-func TestCertificateRenewedWithoutItsKeyCausesWarning(t *testing.T) {
+func TestMismatchedTLSCertificateAndKeyFilesCauseWarning(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	home := mesh.In("eu-west")

@@ -12,7 +12,7 @@ import (
 
 // A user's sign-out carries proof that the session existed. A stolen proxy that repeats a call is soon
 // rate-limited, because every node has to store what the proxy writes.
-func TestStolenProxyCannotFloodReplicatedState(t *testing.T) {
+func TestCompromisedProxyIsRateLimitedWhenWritingReplicatedState(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	edge := mesh.AddNode("edge", "proxy")

@@ -82,7 +82,7 @@ func TestProxyAcceptsSessionsWithoutLearningOfKeyActivation(t *testing.T) {
 
 // After the restore, only one proxy still knows what was revoked since the snapshot, and it has only a
 // filtered copy of the state.
-func TestRestoreCollectsRevocationsFromFilteredCopy(t *testing.T) {
+func TestRestoreRecoversRevocationsFromProxyWithFilteredState(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	fleet := mesh.IssueKey("fleet", nil)

@@ -14,7 +14,7 @@ import (
 
 // An idle proxy skips reports that have not changed. A single report field that changes by itself would
 // make every node report every second.
-func TestIdleProxySkipsUnchangedReports(t *testing.T) {
+func TestIdleProxySkipsUnchangedStatusReports(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	mesh.AddNode("px", "proxy")

@@ -120,7 +120,7 @@ func (i *impostor) serve(t *testing.T) string {
 	return listener.Addr().String()
 }
 
-func TestImpostorsCannotStopProxy(t *testing.T) {
+func TestProxyKeepsServingWhenContactingFakeControlNodes(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	running, restarted := mesh.AddNode("running", "proxy"), mesh.AddNode("restarted", "proxy")

@@ -29,11 +29,11 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-var isolationSeed = flag.Uint64("isolation-seed", 1, "the seed of TestRouteChangesAreIsolated")
+var isolationSeed = flag.Uint64("isolation-seed", 1, "the seed of TestChangingOneRouteDoesNotDisruptOtherRoutes")
 
 // After a random change to one route, the other routes (the bystanders) must behave as before and keep their
 // connections, unless the dry run named them in a finding. For a zone's editor, there is no such exception.
-func TestRouteChangesAreIsolated(t *testing.T) {
+func TestChangingOneRouteDoesNotDisruptOtherRoutes(t *testing.T) {
 	t.Parallel()
 	m := startIsolationMesh(t)
 	m.checkChangesBy(routeWriter{call: m.Try})

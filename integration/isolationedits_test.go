@@ -175,7 +175,7 @@ func (g routeGenerator) versions(valid func(routeFields) bool) iter.Seq[routeFie
 	}
 }
 
-func TestEveryRouteFieldHasAnEdit(t *testing.T) {
+func TestRouteIsolationTestCoversEveryRouteField(t *testing.T) {
 	t.Parallel()
 	g := routeGenerator{random: rand.New(rand.NewPCG(1, 0)), own: "127.0.0.1:1", shared: "127.0.0.1:2",
 		ca: must.Get(ca.Open(t.TempDir())).CertPEM()}

@@ -166,7 +166,7 @@ func TestMeshStartsAfterBeingOffFor500Days(t *testing.T) {
 	}
 }
 
-func TestControlNodeUnusableByCLIIsNotReady(t *testing.T) {
+func TestControlNodeIsNotReadyIfClockJumpMakesItUnusableByCLI(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	second := mesh.AddNode("second", "control")
@@ -198,7 +198,7 @@ func TestProxyWithWrongClockKeepsItsCertificate(t *testing.T) {
 	}
 }
 
-func TestSignedDenialSurvivesWrongClock(t *testing.T) {
+func TestSignedDenialStaysInForceAfterRestartWithWrongClock(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	edge := mesh.AddNode("edge", "proxy")

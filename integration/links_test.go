@@ -24,7 +24,7 @@ func linkIn(s *iapmeshv1.Status, from, to string) *iapmeshv1.Link {
 	return nil
 }
 
-func TestCutLinkIsNotBlamedOnTheApplication(t *testing.T) {
+func TestPartitionBetweenRegionsIsReportedAsLinkNotUpstreamFailure(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu")
 	mesh.AddNode("oregon", "proxy").RestartWithProbes()
@@ -66,7 +66,7 @@ func TestCutLinkIsNotBlamedOnTheApplication(t *testing.T) {
 	awaitWarnings(t, mesh)
 }
 
-func TestStoppedVoterLeavesTheQuorumAtOnce(t *testing.T) {
+func TestStoppedVoterIsImmediatelyExcludedFromQuorumStatus(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.StartPatient(t, "eu", "us", "ap")
 	mesh.AwaitVoters()
@@ -83,7 +83,7 @@ func TestStoppedVoterLeavesTheQuorumAtOnce(t *testing.T) {
 	}
 }
 
-func TestProxyThatLosesOnlyTheLeaderIsCutOffAndNotDown(t *testing.T) {
+func TestProxyPartitionedOnlyFromLeaderIsReportedAsCutOff(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 	mesh := nodetest.StartPatient(t, "eu", "us", "ap")

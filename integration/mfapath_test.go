@@ -31,7 +31,7 @@ func mfaRecipes(t *testing.T, upstream string) (blocks []string) {
 	return blocks
 }
 
-func TestDocumentedRecipesRequireMFAOnOnePath(t *testing.T) {
+func TestDocumentedExamplesRequireMFAOnlyForAdminPath(t *testing.T) {
 	t.Parallel()
 	app := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		fmt.Fprintf(w, "served %s.", r.URL.RequestURI())

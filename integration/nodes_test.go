@@ -257,7 +257,7 @@ func TestRevokedOrQuarantinedNodeDeliversItsAuditRecords(t *testing.T) {
 	revoked.AwaitRefusal(ana)
 }
 
-func TestRemovedNodeExitsAndFreesItsKeySlot(t *testing.T) {
+func TestRemovedNodeExitsAndNoLongerCountsTowardsKeyLimit(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	key := mesh.IssueKey("one", func(r *iapmeshv1.IssueKeyRequest) { r.MaxActive = 1 })

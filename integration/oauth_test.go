@@ -133,7 +133,7 @@ func (c *mcpClient) call(r *nodetest.Region, path string, headers ...string) (*h
 		append(headers, "Content-Type", "application/json")...)
 }
 
-func TestMCPOAuthFlowAcrossNodes(t *testing.T) {
+func TestMCPOAuthFlowSucceedsWithEachStepOnDifferentNode(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	leader, first, second := mesh.In("eu-west"), mesh.AddNode("us-east", "proxy"), mesh.AddNode("ap-south", "proxy")

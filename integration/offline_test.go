@@ -119,7 +119,7 @@ func idleBeforeOutage(t *testing.T, outage string) func() bool {
 	return func() bool { return terminalStatus(t, term, proxy, nodetest.EchoHost) == http.StatusOK }
 }
 
-func TestClientsDuringOutagesAsDocumented(t *testing.T) {
+func TestClientAvailabilityDuringOutagesMatchesDocs(t *testing.T) {
 	t.Parallel()
 	for column, outage := range []string{"no leader", "provider down", "both"} {
 		t.Run(outage, func(t *testing.T) {
@@ -225,7 +225,7 @@ func confirmationOf(t *testing.T, statement string) int64 {
 	return claims.Checked
 }
 
-func TestOfflineWindowIsTheSameAtEveryProxy(t *testing.T) {
+func TestSessionsGetSameLeaderOutageGracePeriodAtEveryProxy(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	mesh.Apply(strings.Replace(mesh.Configuration(), "groups: [dev/finance]", "authenticated: true", 1))
@@ -266,7 +266,7 @@ func TestOfflineWindowIsTheSameAtEveryProxy(t *testing.T) {
 	awaitTerminalStatus(t, mesh, term, proxies[1], http.StatusServiceUnavailable)
 }
 
-func TestLoginWorksElsewhereBeforeItReachesTheLeader(t *testing.T) {
+func TestCLILoginAtPartitionedProxyIsValidAtOtherNodes(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	leader, proxy := mesh.In("eu-west"), mesh.AddNode("us-east", "proxy")
@@ -285,7 +285,7 @@ func TestLoginWorksElsewhereBeforeItReachesTheLeader(t *testing.T) {
 	awaitTerminalStatus(t, mesh, bob, leader, http.StatusOK)
 }
 
-func TestTokenFromCutOffProxyIsRefusedWhereSessionIsKnownEnded(t *testing.T) {
+func TestLeaderRefusesPartitionedProxyTokenForEndedSession(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	leader, proxy := mesh.In("eu-west"), mesh.AddNode("us-east", "proxy")
@@ -304,7 +304,7 @@ func TestTokenFromCutOffProxyIsRefusedWhereSessionIsKnownEnded(t *testing.T) {
 	}
 }
 
-func TestUndeliveredSignInEndsWithItsSigningKey(t *testing.T) {
+func TestRevokingSigningKeyEndsSignInFromPartitionedProxy(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	leader, proxy := mesh.In("eu-west"), mesh.AddNode("us-east", "proxy")
@@ -345,7 +345,7 @@ func TestUndeliveredSignInEndsWithItsSigningKey(t *testing.T) {
 	leader.Serves(ana, http.StatusUnauthorized)
 }
 
-func TestReturningBrowserCanRetryUntilLeaderIsBack(t *testing.T) {
+func TestIdleSessionGets503WithoutLeaderAndWorksAgainAfterHeal(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	proxy := mesh.AddNode("us-east", "proxy")

@@ -88,7 +88,7 @@ func deactivateAna(t *testing.T, leader *nodetest.Region) {
 	}
 }
 
-func TestDeactivationEndsSignInAtLostProxy(t *testing.T) {
+func TestDeactivationEndsSignInThatProxyNeverReportedToLeader(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	leader, proxy := mesh.In("eu-west"), mesh.AddNode("us-east", "proxy")
@@ -110,7 +110,7 @@ func TestDeactivationEndsSignInAtLostProxy(t *testing.T) {
 	leader.EventuallyServes(leader.SignIn("ana@example.com")) // a new sign-in after a reactivation works
 }
 
-func TestLateSignInDoesNotUndoRevocation(t *testing.T) {
+func TestSignInReportedLateToLeaderDoesNotUndoRevocation(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	leader, proxy := mesh.In("eu-west"), mesh.AddNode("us-east", "proxy")
@@ -146,7 +146,7 @@ func TestLateSignInDoesNotUndoRevocation(t *testing.T) {
 	}
 }
 
-func TestLogoutsAndTokenRevocationsWaitForLeader(t *testing.T) {
+func TestLogoutsAndTokenRevocationsReachLeaderAfterPartitionHeals(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	leader, proxy := mesh.In("eu-west"), mesh.AddNode("us-east", "proxy")
@@ -250,7 +250,7 @@ func TestOutboxIsDeliveredWhenProxyLeavesOrRejoins(t *testing.T) {
 	}
 }
 
-func TestPendingSignInDoesNotSurviveRestore(t *testing.T) {
+func TestRestoreEndsSignInNotYetReportedToLeader(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	proxy := mesh.AddNode("us-east", "proxy")

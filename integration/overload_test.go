@@ -58,7 +58,7 @@ func TestAnonymousRequestsCannotLockOutUsers(t *testing.T) {
 	m.Eventually("anonymous requests are served again", func() bool { return visit("/open/") == http.StatusOK })
 }
 
-func TestApplyAndStatusNameAForwardingLoop(t *testing.T) {
+func TestApplyAndStatusWarnAboutForwardingLoop(t *testing.T) {
 	t.Parallel()
 	m := nodetest.Start(t, "eu-west")
 	eu := m.In("eu-west")

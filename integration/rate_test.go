@@ -100,7 +100,7 @@ func (c rateCaller) callGRPC() (answer, retry string) {
 	return result.Code().String() + " " + result.Message(), strings.Join(trailer["retry-after"], "")
 }
 
-func TestRateLimitHoldsForEveryProtocol(t *testing.T) {
+func TestRateLimitAppliesToEveryProtocol(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	here := mesh.In("eu-west")

@@ -113,7 +113,7 @@ func awaitLaterTerm(mesh *nodetest.Mesh) {
 	mesh.Eventually("the clock's Unix time is past the current Raft term", func() bool { return uint64(time.Now().Unix()) > term })
 }
 
-func TestProxiesFollowRestoreAfterRotations(t *testing.T) {
+func TestProxiesReconnectToMeshRestoredFromBeforeKeyRotations(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	running, off := mesh.AddNode("running", "proxy"), mesh.AddNode("off", "proxy")
@@ -212,7 +212,7 @@ func TestProxiesNewerThanSnapshotReportDenialsAndRejoin(t *testing.T) {
 	awaitRemoval(t, lostKey, "it rejoins when you start it with a valid key")
 }
 
-func TestForgottenProxiesStopOrRejoinAfterLostCommits(t *testing.T) {
+func TestProxiesUnknownAfterControlPlaneRollbackStopOrRejoin(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	control, old := mesh.In("eu-west"), mesh.AddNode("old", "proxy")
@@ -259,7 +259,7 @@ func TestForgottenProxiesStopOrRejoinAfterLostCommits(t *testing.T) {
 }
 
 // The aggregator's disk is rolled back too, so only the proxies know of the quarantine and the revoked key.
-func TestForgottenProxyHonorsLostRevocations(t *testing.T) {
+func TestProxyStaysQuarantinedOrRevokedAfterControlPlaneRollback(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	control, key := mesh.In("eu-west"), mesh.IssueKey("fleet", nil)
@@ -315,7 +315,7 @@ func TestRevokedProxyIsListedAsUnconfirmedUntilItStops(t *testing.T) {
 	}
 }
 
-func TestProxyStopsServingIfReleaseFromQuarantineIsLost(t *testing.T) {
+func TestProxyStopsServingIfRollbackUndoesItsReleaseFromQuarantine(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	edge := mesh.AddNode("edge", "proxy")
@@ -331,7 +331,7 @@ func TestProxyStopsServingIfReleaseFromQuarantineIsLost(t *testing.T) {
 
 // The second restore's announcement names no control node, so the proxy has to verify the new control node
 // by its CA.
-func TestPartitionedProxyFollowsAfterTwoRestores(t *testing.T) {
+func TestPartitionedProxyReconnectsAfterTwoRestores(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	edge := mesh.AddNode("edge", "proxy")
@@ -349,7 +349,7 @@ func TestPartitionedProxyFollowsAfterTwoRestores(t *testing.T) {
 	awaitSignIn(mesh, edge)
 }
 
-func TestProxyStopsServingIfItsEpochIsLost(t *testing.T) {
+func TestProxyStopsServingIfControlPlaneRollsBackToEarlierEpoch(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	edge := mesh.AddNode("edge", "proxy")
@@ -395,7 +395,7 @@ func TestSurvivingControlNodeReportsDenialsAndStopsAfterRestore(t *testing.T) {
 	}
 }
 
-func TestOldQuorumStopsAfterRestore(t *testing.T) {
+func TestOldControlNodesStopServingAfterMeshIsRestoredElsewhere(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct{ younger, restarted bool }{
 		"restarted":                 {restarted: true},

@@ -138,7 +138,7 @@ func TestFailingJoinTokenCommandCausesWarning(t *testing.T) {
 	awaitWarnings(t, mesh, "join_key join.token.command fails")
 }
 
-func TestVaultSealProblemsCauseRestartWarnings(t *testing.T) {
+func TestVaultSealProblemsCauseWarningThatRestartWouldFail(t *testing.T) {
 	vault := new(fakeVaultTransit)
 	var left, renewals atomic.Int64
 	left.Store(3600)

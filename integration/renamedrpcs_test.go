@@ -24,7 +24,7 @@ import (
 
 // A client of release 0.1 calls RPCs by their old names. Package compat checks that the messages of a
 // renamed RPC are the same on the wire.
-func TestViewerCanCallRPCsByNamesOfRelease01(t *testing.T) {
+func TestViewerCanCallRenamedRPCsByTheirOldNames(t *testing.T) {
 	t.Parallel()
 
 	mesh := nodetest.Start(t, "eu-west")

@@ -127,7 +127,7 @@ func TestProviderLogoutEndsSessionsInEveryRegion(t *testing.T) {
 
 // Sessions also end through the Shared Signals Framework, whether the provider pushes an event or the
 // leader polls for it, and through front-channel logout in a browser frame.
-func TestSharedSignalsEndSessions(t *testing.T) {
+func TestSharedSignalsFrameworkEventsEndSessions(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	eu, us := mesh.In("eu-west"), mesh.In("us-east")

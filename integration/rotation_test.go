@@ -19,7 +19,7 @@ import (
 
 // A key that would expire within seconds is rotated into a file repeatedly, and a new node joins with the
 // key in that file.
-func TestScheduledKeyRotatesIntoFile(t *testing.T) {
+func TestScheduledRotationWritesUsableJoinKeyToFile(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	rotator := mesh.In("us-east")
@@ -115,7 +115,7 @@ func mustCommit(t *testing.T, err error) {
 // Only a key's rotator may propose a successor or complete a rotation; any other node is refused, even a
 // control node. A node that joins with a key that is only proposed is asked to retry, and joins once the
 // rotation is complete.
-func TestOnlyRotatorCanProposeAndCompleteRotation(t *testing.T) {
+func TestOnlyDesignatedNodeCanProposeAndCompleteKeyRotation(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	rotator := mesh.In("us-east")

@@ -123,7 +123,7 @@ func TestSessionsSignedByScopedNodeAreValidOnlyOnItsRoutes(t *testing.T) {
 
 // A node that was away for more than a day becomes active again by proving its key. A node that was away
 // for a week has left the mesh.
-func TestExpiredNodeReturnsButNotAfterAWeek(t *testing.T) {
+func TestExpiredNodeCanReactivateUnlessAbsentForAWeek(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	a, b := mesh.AddNode("a", "proxy"), mesh.AddNode("b", "proxy")

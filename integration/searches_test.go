@@ -42,7 +42,7 @@ func awaitSearches(mesh *nodetest.Mesh, at *nodetest.Region, filter string) (rec
 	return records
 }
 
-func TestAggregatorsRecordSearches(t *testing.T) {
+func TestAuditLogSearchesAreThemselvesAudited(t *testing.T) {
 	t.Parallel()
 	ctx, mesh := t.Context(), nodetest.Start(t, "eu-west")
 	control := mesh.In("eu-west")
@@ -97,7 +97,7 @@ func TestAggregatorsRecordSearches(t *testing.T) {
 	}
 }
 
-func TestSearchWorksWithFullSpool(t *testing.T) {
+func TestAuditSearchWorksWhileAuditSpoolIsFull(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.StartWith(t, func(c *node.Config) {
 		c.Roles = []string{"control", "proxy"}

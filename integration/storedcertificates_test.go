@@ -94,7 +94,7 @@ func TestProxyServesAndRenewsStoredCertificate(t *testing.T) {
 	wantServed("after a reboot without a leader", "renewed")
 }
 
-func TestNodeWithConsoleReportsExpiredStoredCertificate(t *testing.T) {
+func TestExpiredStoredCertificateCausesWarningOnNodeWithConsole(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.StartWithConsole(t, "eu-west")
 	storeCertificate(t, mesh, certtest.Server("stored", time.Hour, 10*time.Minute, "new.test"))

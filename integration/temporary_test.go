@@ -89,7 +89,7 @@ func TestTemporaryMembershipExpiresOnTimeInCutOffRegion(t *testing.T) {
 
 // The commit that withdraws a membership is lost. No other node has seen it and no revocation is lost with
 // it, so only the audit log knows of the withdrawal.
-func TestLostWithdrawalDoesNotRestoreMembership(t *testing.T) {
+func TestWithdrawnMembershipStaysWithdrawnAfterCommitIsLost(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	archive, away := mesh.In("eu-west"), mesh.In("ap-south")

@@ -72,7 +72,7 @@ func anonymousGet(t *testing.T, mesh *nodetest.Mesh, at *nodetest.Region, h http
 	return string(body)
 }
 
-func TestTraceSpansProxiesAndApplication(t *testing.T) {
+func TestTraceIncludesSpansFromProxiesAndApplication(t *testing.T) {
 	t.Parallel()
 	var collector otlp.Collector
 	server := httptest.NewServer(&collector)

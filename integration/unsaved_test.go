@@ -12,7 +12,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestProxyAcknowledgesOnlySavedChanges(t *testing.T) {
+func TestProxyAcknowledgesOnlyRevisionsSavedToDisk(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	proxy := mesh.AddNode("px", "proxy")

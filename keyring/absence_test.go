@@ -12,7 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-func TestOnlyPrivateKeysAllowLongAbsence(t *testing.T) {
+func TestOnlyKeysForPrivateNodesAllowExtendedLeaveAfter(t *testing.T) {
 	t.Parallel()
 	public, _, err := ed25519.GenerateKey(nil)
 	if err != nil {
@@ -40,7 +40,7 @@ func TestOnlyPrivateKeysAllowLongAbsence(t *testing.T) {
 	}
 }
 
-func TestStaleViewVerifiesControlNodesThroughCASuccession(t *testing.T) {
+func TestStaleViewVerifiesControlNodeCertificateFromLaterCA(t *testing.T) {
 	t.Parallel()
 	as := newAuthorities(t)
 	as.rotate()
@@ -112,7 +112,7 @@ func TestStaleViewVerifiesControlNodesThroughCASuccession(t *testing.T) {
 	}
 }
 
-func TestSuccessionKeepsOnlyNewestSteps(t *testing.T) {
+func TestCASuccessionChainKeepsOnlyNewestRotations(t *testing.T) {
 	t.Parallel()
 	as := newAuthorities(t)
 	view := keyring.NewSnapshot(revision.Revision{},

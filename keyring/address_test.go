@@ -22,7 +22,7 @@ func snapshotWith(r keyring.Revocation) *keyring.Snapshot {
 		Revocations: map[keyring.RevocationKind]map[string]*keyring.Revocation{keyring.RevokeSubject: {r.Value: &r}}})
 }
 
-func TestAddressBlockMatching(t *testing.T) {
+func TestEmailBlockMatchesVerifiedAddressAtOneOrAllProviders(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		who              identity.Identity

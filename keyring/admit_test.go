@@ -154,7 +154,7 @@ func from(ip string) func(f *keyring.JoinFacts) {
 	return func(f *keyring.JoinFacts) { f.SourceIP = netip.MustParseAddr(ip) }
 }
 
-func TestExhaustedErrorNamesNodeAndTime(t *testing.T) {
+func TestExhaustedKeyErrorNamesLastJoinedNodeAndTime(t *testing.T) {
 	t.Parallel()
 	k, err := keyring.AdmitJoin(issued(t, nil), joinFacts(nil))
 	if err != nil {

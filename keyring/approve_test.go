@@ -91,7 +91,7 @@ func TestSuccessorReplacesPredecessorOnApproval(t *testing.T) {
 
 // The predecessor's state may change while its successor awaits approval. If the predecessor can no longer
 // be rotated, the approval must be refused, so that it cannot activate a key that should not exist.
-func TestApprovalDependsOnPredecessorState(t *testing.T) {
+func TestSuccessorApprovalFailsIfPredecessorCannotBeRotated(t *testing.T) {
 	t.Parallel()
 	k := issued(t, nil)
 	_, next, err := keyring.RotateKey(k, keyring.RotateRequest{SuccessorPublicKey: public("next"),
@@ -135,7 +135,7 @@ func TestApprovalDependsOnPredecessorState(t *testing.T) {
 	wantRefusal(t, err, fault.Denied, "another administrator")
 }
 
-func TestFindAwaiting(t *testing.T) {
+func TestFindAwaitingFindsUnapprovedKeyByIDNameOrPredecessor(t *testing.T) {
 	t.Parallel()
 	s := snapshot(keyring.Contents{Keys: map[string]*keyring.Key{
 		"k1": {ID: "k1", Name: "edge", State: keyring.KeyActive},

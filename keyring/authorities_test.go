@@ -97,7 +97,7 @@ func (as *authorities) states() string {
 	return out
 }
 
-func TestAuthorityLifecycle(t *testing.T) {
+func TestCAIsPreparedActivatedRetiredAndPruned(t *testing.T) {
 	t.Parallel()
 	as := newAuthorities(t)
 	first := as.order[0]
@@ -273,7 +273,7 @@ func TestCrossCertificateIsNotRootAndCannotSignCAs(t *testing.T) {
 	}
 }
 
-func TestReadyToActivate(t *testing.T) {
+func TestCAActivationWaitsForAllLiveNodesToAcknowledge(t *testing.T) {
 	t.Parallel()
 	at, before := revision.Revision{Epoch: 1, Index: 9}, revision.Revision{Epoch: 1, Index: 8}
 	long := now.Add(-time.Hour)
@@ -315,7 +315,7 @@ func TestReadyToActivate(t *testing.T) {
 	}
 }
 
-func TestHoldsListsWhatStillNeedsRetiredAuthority(t *testing.T) {
+func TestHoldsListsWhatPreventsPruningRetiredCA(t *testing.T) {
 	t.Parallel()
 	as := newAuthorities(t)
 	as.rotate()

@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/revision"
 )
 
-func TestRevisionDeterminesWhichCAsQuarantinedNodeKnew(t *testing.T) {
+func TestQuarantinedNodeExposesOnlyCAsCreatedAtEarlierRevision(t *testing.T) {
 	t.Parallel()
 	quarantined := time.Unix(1_700_000_000, 0)
 	n := &Node{ID: "n-1", Roles: []Role{RoleControl}, State: NodeQuarantined, StateSince: quarantined,

@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-func TestNodesDueToMoveToFormer(t *testing.T) {
+func TestDepartedProxyIsArchivedOnlyWhenNothingDependsOnIt(t *testing.T) {
 	t.Parallel()
 	type contents = keyring.Contents
 	departedProxy := func(id string, ago time.Duration) *keyring.Node {

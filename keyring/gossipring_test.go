@@ -32,7 +32,7 @@ func lettersOf(keys [][]byte) string {
 	return out.String()
 }
 
-func TestGossipRingRotationSteps(t *testing.T) {
+func TestGossipKeyRotationInstallsUsesThenRemovesKeys(t *testing.T) {
 	t.Parallel()
 	begin := func(r keyring.GossipRing, keys [][]byte) (keyring.GossipRing, [][]byte, error) {
 		return keyring.BeginRing(r, keys, ringKey('z'), now)
@@ -155,7 +155,7 @@ func TestNodesCanGossipThroughoutRingRotation(t *testing.T) {
 	})
 }
 
-func TestReadyToAdvance(t *testing.T) {
+func TestGossipKeyRotationWaitsOnlyForLiveNodes(t *testing.T) {
 	t.Parallel()
 	at := revision.Revision{Epoch: 1, Index: 9}
 	acks := []keyring.Ack{{Node: "a", Revision: at, ReportedAt: now},

@@ -166,7 +166,7 @@ func TestUnchangedRecordsAreNotIndexedAgain(t *testing.T) { //nolint:paralleltes
 	}
 }
 
-func TestDeduplicatedFactsGiveSameReadiness(t *testing.T) {
+func TestDeduplicatingAcknowledgementsDoesNotChangeReadiness(t *testing.T) {
 	t.Parallel()
 	r, now := rand.New(rand.NewPCG(3, 4)), time.Now()
 	at := func() revision.Revision {

@@ -50,7 +50,7 @@ func TestServiceKeyRequiresOnlyServiceName(t *testing.T) {
 	}
 }
 
-func TestBootstrapKeyDefaults(t *testing.T) {
+func TestBootstrapKeyAllows16ControlOrProxyJoinsFor24Hours(t *testing.T) {
 	t.Parallel()
 	k, err := keyring.IssueKey(keyring.BootstrapRequest(public("key"), "init", now))
 	if err != nil {

@@ -17,7 +17,7 @@ var allKeyStates = []keyring.KeyState{
 
 // Each operation lists its allowed transitions. From any other state it must fail with a Conflict and leave
 // the state unchanged.
-func TestKeyTransitions(t *testing.T) {
+func TestKeyOperationsFailWithConflictFromDisallowedStates(t *testing.T) {
 	t.Parallel()
 	rotate := func(k keyring.Key) (keyring.Key, error) {
 		after, _, err := keyring.RotateKey(k, keyring.RotateRequest{SuccessorPublicKey: public("next"),
@@ -72,7 +72,7 @@ func TestKeyTransitions(t *testing.T) {
 	}
 }
 
-func TestKeyStateChangesOverTime(t *testing.T) {
+func TestSweepKeyMarksKeysExpiredExhaustedOrRetired(t *testing.T) {
 	t.Parallel()
 	expiry := now.Add(24 * time.Hour)
 	for name, tc := range map[string]struct {
@@ -220,7 +220,7 @@ func TestKeyRevocationCascadesToNodes(t *testing.T) {
 	}
 }
 
-func TestRevokeKeyFromAnyStateAndRepeatedly(t *testing.T) {
+func TestRevokeKeyWorksFromAnyStateAndCanEscalateCascade(t *testing.T) {
 	t.Parallel()
 	node := []*keyring.Node{ptr(withNodeState(enrolled(t, issued(t, nil), "a"), keyring.NodeActive))}
 	for _, from := range allKeyStates {
@@ -253,7 +253,7 @@ func TestRevokeKeyFromAnyStateAndRepeatedly(t *testing.T) {
 	wantRefusal(t, err, fault.Invalid, "shrug")
 }
 
-func TestSigningKeysLeftBehindByQuarantine(t *testing.T) {
+func TestQuarantineCascadeListsSessionKeysOfDepartedNodes(t *testing.T) {
 	t.Parallel()
 	nodes := map[string]*keyring.Node{
 		"a": {ID: "a", ProvisioningKey: "k", BoundKey: "k", State: keyring.NodeActive},

@@ -12,7 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-func TestDueToLeave(t *testing.T) {
+func TestSilentProxiesAreDueForRemovalExceptInMassOutage(t *testing.T) {
 	t.Parallel()
 	const after = 10 * time.Minute
 	s := keyring.NewSnapshot(revision.Revision{}, keyring.Contents{

@@ -7,7 +7,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-func TestKeyGrantsAccess(t *testing.T) {
+func TestKeyGrantsAccessDetectsChangesThatWidenAccess(t *testing.T) {
 	t.Parallel()
 	keyInState := func(s keyring.KeyState) *keyring.Key { return &keyring.Key{State: s} }
 	awaiting, approved := &keyring.Key{State: keyring.KeyPending,
@@ -45,7 +45,7 @@ func TestKeyGrantsAccess(t *testing.T) {
 	}
 }
 
-func TestNodeGrantsAccess(t *testing.T) {
+func TestNodeGrantsAccessDetectsEnrolmentReleaseAndRebind(t *testing.T) {
 	t.Parallel()
 	nodeInState := func(s keyring.NodeState) *keyring.Node { return &keyring.Node{State: s, BoundKey: "k-1"} }
 
@@ -69,7 +69,7 @@ func TestNodeGrantsAccess(t *testing.T) {
 	}
 }
 
-func TestRotationOverdue(t *testing.T) {
+func TestScheduledRotationIsOverdueOnlyAfterToleranceElapses(t *testing.T) {
 	t.Parallel()
 	k := keyring.Key{State: keyring.KeyActive, NotBefore: now, ExpiresAt: now.Add(90 * 24 * time.Hour),
 		RotateEvery: time.Hour, Rotator: "n-1"}

@@ -28,7 +28,7 @@ func formatLineage(chain []keyring.Branch) string {
 	return strings.Join(parts, " → ")
 }
 
-func TestKeyLineage(t *testing.T) {
+func TestLineageListsKeyRotationChainWithItsNodes(t *testing.T) {
 	t.Parallel()
 	link := func(id, predecessor, successor string) *keyring.Key {
 		return &keyring.Key{ID: id, Predecessor: predecessor, Successor: successor}

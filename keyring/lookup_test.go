@@ -24,7 +24,7 @@ func ids(nodes []*keyring.Node) (out []string) {
 	return out
 }
 
-func TestNodesUnderKey(t *testing.T) {
+func TestSnapshotLooksUpNodesByKeyRoleAndState(t *testing.T) {
 	t.Parallel()
 	node := func(id, joined, bound string, s keyring.NodeState, roles ...keyring.Role) *keyring.Node {
 		return &keyring.Node{ID: id, ProvisioningKey: joined, BoundKey: bound, State: s, Roles: roles,
@@ -90,7 +90,7 @@ func TestSuccessorKeysShareActiveNodeLimit(t *testing.T) {
 	}
 }
 
-func TestFindKey(t *testing.T) {
+func TestFindKeyResolvesIDOrNameAndRejectsAmbiguousName(t *testing.T) {
 	t.Parallel()
 	s := snapshot(keyring.Contents{Keys: map[string]*keyring.Key{
 		"k1": {ID: "k1", Name: "edge", State: keyring.KeyRetired, Successor: "k2"},
@@ -129,7 +129,7 @@ func TestFindKey(t *testing.T) {
 }
 
 // A name is taken as long as the key with that name could still admit a node.
-func TestNameTaken(t *testing.T) {
+func TestKeyNameIsTakenWhileKeyCanStillAdmitNodes(t *testing.T) {
 	t.Parallel()
 	later := now.Add(time.Hour)
 	for name, tc := range map[string]struct {
@@ -166,7 +166,7 @@ func TestNameTaken(t *testing.T) {
 
 // The names of removed nodes can be reused, so FindNode must resolve a shared name deterministically or
 // report it as ambiguous.
-func TestFindNode(t *testing.T) {
+func TestFindNodeResolvesReusedNameOrReportsAmbiguity(t *testing.T) {
 	t.Parallel()
 	nodes := map[string]*keyring.Node{}
 	for id, n := range map[string]struct {
@@ -228,7 +228,7 @@ func TestFindNode(t *testing.T) {
 	}
 }
 
-func TestSnapshotSigningKeyLookups(t *testing.T) {
+func TestSnapshotLooksUpActiveAndVerifyingSigningKeys(t *testing.T) {
 	t.Parallel()
 	keys := map[string]*keyring.SigningKey{}
 	for i, k := range []keyring.SigningKey{
@@ -294,7 +294,7 @@ func TestSnapshotIndexesAdminsAndRoots(t *testing.T) {
 	}
 }
 
-func TestSnapshotRevocationLookup(t *testing.T) {
+func TestSnapshotReportsRevokedSessionsAndBlockedUsers(t *testing.T) {
 	t.Parallel()
 	at := func(i uint64) revision.Revision { return revision.Revision{Epoch: 1, Index: i} }
 	s := snapshot(keyring.Contents{Revocations: map[keyring.RevocationKind]map[string]*keyring.Revocation{

@@ -91,7 +91,7 @@ DestroySigningKey        !conflict   !conflict   !conflict   destroyed   !confli
 RevokeSigningKey         revoked     revoked     revoked     !conflict   !conflict   -
 `
 
-func TestKeyStateTransitionMatrix(t *testing.T) {
+func TestKeyStateTransitionsMatchSpecifiedMatrix(t *testing.T) {
 	t.Parallel()
 	type key = keyring.Key
 	late := now.Add(48 * time.Hour)
@@ -233,7 +233,7 @@ func TestKeyStateTransitionMatrix(t *testing.T) {
 	}.check(t)
 }
 
-func TestNodeStateTransitionMatrix(t *testing.T) {
+func TestNodeStateTransitionsMatchSpecifiedMatrix(t *testing.T) {
 	t.Parallel()
 	type node = keyring.Node
 	from, to, err := keyring.RotateKey(issued(t, nil),
@@ -282,7 +282,7 @@ func TestNodeStateTransitionMatrix(t *testing.T) {
 	}.check(t)
 }
 
-func TestSigningKeyStateTransitionMatrix(t *testing.T) {
+func TestSigningKeyStateTransitionsMatchSpecifiedMatrix(t *testing.T) {
 	t.Parallel()
 	type key = keyring.SigningKey
 	sweep := func(knownSince, at time.Time) func(key) (key, error) {

@@ -16,7 +16,7 @@ var allNodeStates = []keyring.NodeState{
 
 // Each operation lists its allowed transitions; from any other state it must fail with a Conflict.
 // StateSince changes only if the state does.
-func TestNodeTransitions(t *testing.T) {
+func TestNodeOperationsFailWithConflictFromDisallowedStates(t *testing.T) {
 	t.Parallel()
 	later := now.Add(time.Hour)
 	type moves map[keyring.NodeState]keyring.NodeState
@@ -91,7 +91,7 @@ func TestOverlongReasonIsRejected(t *testing.T) {
 	}
 }
 
-func TestSilenceChangesNodeState(t *testing.T) {
+func TestSilentNodeExpiresAfterOneDayAndLeavesAfterSeven(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		state         keyring.NodeState
@@ -142,7 +142,7 @@ func TestNodesSurviveMonthLongMeshShutdown(t *testing.T) {
 	}
 }
 
-func TestTokenValidityByNodeState(t *testing.T) {
+func TestTokensAreValidUnlessNodeIsQuarantinedOrRevoked(t *testing.T) {
 	t.Parallel()
 	for state, want := range map[keyring.NodeState]bool{
 		keyring.NodeEnrolled: true, keyring.NodeActive: true, keyring.NodeExpired: true, keyring.NodeLeft: true,

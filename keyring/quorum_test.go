@@ -10,7 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-func TestQuorumAfter(t *testing.T) {
+func TestControlNodeRemovalIsRefusedIfItBreaksQuorum(t *testing.T) {
 	t.Parallel()
 	const denied, tooEarly, allowed = fault.Denied, fault.Unavailable, fault.Kind(0)
 	for name, tc := range map[string]struct {

@@ -27,7 +27,7 @@ func pairOfKeys(t *testing.T) (from, to keyring.Key) {
 	return from, to
 }
 
-func TestRebindNode(t *testing.T) {
+func TestRebindNodeMovesOnlyEligibleNodeToEligibleKey(t *testing.T) {
 	t.Parallel()
 	from, to := pairOfKeys(t)
 	node := withNodeState(enrolled(t, from, "a"), keyring.NodeActive)
@@ -82,7 +82,7 @@ func TestRebindNode(t *testing.T) {
 	}
 }
 
-func TestFollowRotation(t *testing.T) {
+func TestNodeIsReboundToSuccessorKeyAfterRotation(t *testing.T) {
 	t.Parallel()
 	from, to := pairOfKeys(t)
 	node := withNodeState(enrolled(t, from, "a"), keyring.NodeActive)
@@ -121,7 +121,7 @@ func TestFollowRotation(t *testing.T) {
 	}
 }
 
-func TestNodeSourceAddressRestrictions(t *testing.T) {
+func TestNodeAddressOutsideKeySourceCIDRsIsRejected(t *testing.T) {
 	t.Parallel()
 	key, _ := pairOfKeys(t)
 	unrestrictedKey := issued(t, nil)

@@ -200,7 +200,7 @@ func TestPlanRestoreMergesSnapshotWithCurrentState(t *testing.T) {
 
 // The current state is lost, so the restore has only the snapshot and the denials reported by the audit log
 // and by nodes.
-func TestRestoreWithoutCurrentState(t *testing.T) {
+func TestRestoreWithoutCurrentStateAppliesReportedRevocations(t *testing.T) {
 	t.Parallel()
 	snapshot := newMeshRecords()
 	snapshot.key("k-1", keyring.KeyActive)
@@ -410,7 +410,7 @@ func keyStateAdmitsNodes(s keyring.KeyState) bool {
 	return s == keyring.KeyActive || s == keyring.KeyRetiring
 }
 
-func TestRestorationClosesMeshAndFencesSessions(t *testing.T) {
+func TestRestoreClosesMeshUntilConfirmedAndRejectsOldSessions(t *testing.T) {
 	t.Parallel()
 	c := &keyring.Contents{}
 	if c.Closed() != nil || c.Fenced(revision.Revision{Epoch: 1, Index: 9}) {
@@ -435,7 +435,7 @@ func TestRestorationClosesMeshAndFencesSessions(t *testing.T) {
 	}
 }
 
-func TestVerifyRestorationStatement(t *testing.T) {
+func TestRestorationStatementIsRejectedIfAlteredStaleOrUntrusted(t *testing.T) {
 	t.Parallel()
 	pub, private, err := ed25519.GenerateKey(nil)
 	if err != nil {

@@ -7,7 +7,7 @@ import (
 )
 
 // A proxy's report can arrive in the middle of the confirmation, or come from the view of an earlier restore.
-func TestReportedRestoreHoldDoesNotQuarantineNode(t *testing.T) {
+func TestRestoreIgnoresReportedQuarantineCausedByRestoreItself(t *testing.T) {
 	t.Parallel()
 	current, other := restoration(), restoration()
 	other.Statement.NewEpoch--

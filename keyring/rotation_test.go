@@ -45,7 +45,7 @@ func proposed(t testing.TB, k keyring.Key, by keyring.Node, name string, at time
 	return p
 }
 
-func TestScheduleKey(t *testing.T) {
+func TestScheduleKeyValidatesChangesAndRemovesRotationSchedule(t *testing.T) {
 	t.Parallel()
 	n := rotatorNode(t)
 	revokedNode := withNodeState(n, keyring.NodeRevoked)
@@ -102,7 +102,7 @@ func TestScheduleKey(t *testing.T) {
 	}
 }
 
-func TestRotationDue(t *testing.T) {
+func TestRotationIsDueAfterScheduledPeriodOrOnRequest(t *testing.T) {
 	t.Parallel()
 	n := rotatorNode(t)
 	withRotationRequested := func(k keyring.Key) keyring.Key {
@@ -166,7 +166,7 @@ func TestSuccessorProposalsPerKeyAreLimited(t *testing.T) {
 	wantRefusal(t, propose(keyring.MaxProposals), fault.Exhausted, "stored none of them")
 }
 
-func TestTwoPhaseRotation(t *testing.T) {
+func TestProposedSuccessorActivatesOnlyWhenRotationCompletes(t *testing.T) {
 	t.Parallel()
 	n := rotatorNode(t)
 	k := scheduled(t, n)
@@ -221,7 +221,7 @@ func TestTwoPhaseRotation(t *testing.T) {
 	}
 }
 
-func TestProposeSuccessorAuthorization(t *testing.T) {
+func TestOnlyRotatorMayProposeSuccessorAndOnlyWhenDue(t *testing.T) {
 	t.Parallel()
 	n := rotatorNode(t)
 	k := scheduled(t, n)
@@ -290,7 +290,7 @@ func TestProposeSuccessorAuthorization(t *testing.T) {
 	}
 }
 
-func TestCompleteRotationPreconditions(t *testing.T) {
+func TestCompleteRotationRejectsWrongNodeOrStaleProposal(t *testing.T) {
 	t.Parallel()
 	n := rotatorNode(t)
 	k := scheduled(t, n)

@@ -99,7 +99,7 @@ func TestLaterSessionKeyStartsAsAnnounced(t *testing.T) {
 	}
 }
 
-func TestAnnounceSessionKeyAuthorization(t *testing.T) {
+func TestAnnounceSessionKeyRejectsIneligibleNodeOrInvalidKey(t *testing.T) {
 	t.Parallel()
 	n := withNodeState(enrolled(t, issued(t, nil), "a"), keyring.NodeActive)
 	for name, tc := range map[string]struct {
@@ -196,7 +196,7 @@ func TestPromotionLeavesOneActiveKey(t *testing.T) {
 	wantRefusal(t, err, fault.Conflict, "active")
 }
 
-func TestSigningKeyTransitions(t *testing.T) {
+func TestSigningKeyOperationsSucceedOnlyFromAllowedStates(t *testing.T) {
 	t.Parallel()
 	all := []keyring.SigningState{
 		keyring.SigningAnnounced, keyring.SigningActive, keyring.SigningVerifyOnly,
@@ -272,7 +272,7 @@ func TestKeyVerifiesUntilLastTokenExpires(t *testing.T) {
 	}
 }
 
-func TestReadyToPromote(t *testing.T) {
+func TestSigningKeyPromotionWaitsForAllLiveNodesToAcknowledge(t *testing.T) {
 	t.Parallel()
 	at := revision.Revision{Epoch: 1, Index: 10}
 	ack := func(node string, index uint64, ago time.Duration) keyring.Ack {

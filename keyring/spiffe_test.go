@@ -25,7 +25,7 @@ func certWithURIs(t testing.TB, uris ...string) *x509.Certificate {
 	return cert
 }
 
-func TestParseID(t *testing.T) {
+func TestParseIDRoundTripsControlNodeAndAdminSPIFFEIDs(t *testing.T) {
 	t.Parallel()
 	for uri, want := range map[string]keyring.ID{
 		"spiffe://mesh.example/control/eu-west/n-1": {TrustDomain: domain, Kind: keyring.KindControl,

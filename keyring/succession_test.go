@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-func TestVerifyNodeCertificatesAcrossCARotations(t *testing.T) {
+func TestNodeCertificatesAreVerifiedAcrossCARotations(t *testing.T) {
 	t.Parallel()
 	as, other := newAuthorities(t), newAuthorities(t)
 	type presented struct {

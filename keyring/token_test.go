@@ -69,7 +69,7 @@ func TestInvalidTokenRulesAreRejected(t *testing.T) {
 
 // The token check applies even if a caller forgets to ask for the token, and it takes precedence over other
 // problems with the key.
-func TestEveryKeyUseChecksTokenFirst(t *testing.T) {
+func TestKeyRequiringTokenRejectsEveryUseWithoutValidToken(t *testing.T) {
 	t.Parallel()
 	_, r := requestWithToken(t)
 	k, err := keyring.IssueKey(r)

@@ -12,7 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-func TestAssembleNodeWithAllRoles(t *testing.T) {
+func TestNodeOrdersTasksByDependencyAndCleansUpFailedStart(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 

@@ -22,7 +22,7 @@ func deleteRunning(t *testing.T, mesh *nodetest.Mesh, n *nodetest.Region) {
 	}
 }
 
-func TestLogOfDeletedHealthyNodeVerifies(t *testing.T) {
+func TestAuditLogOfDeletedHealthyNodePassesVerification(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 

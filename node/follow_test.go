@@ -19,7 +19,7 @@ func (c oneChange) Watch(context.Context, store.Revision) iter.Seq2[store.Change
 	return func(yield func(store.Change, error) bool) { yield(store.Change(c), nil) }
 }
 
-func TestFollowerScopeAdmitsOnlyPermittedKeys(t *testing.T) {
+func TestFollowerReplicatesOnlyKeysInItsScope(t *testing.T) {
 	t.Parallel()
 	group := keyring.RecipientGroup{Name: "assert/eu-west/_", Wraps: []keyring.Wrap{{Node: "n-member"}}}
 	change := oneChange{Revision: store.Revision{Epoch: 1, Index: 7}, Reset: true,
@@ -65,7 +65,7 @@ func TestFollowerScopeAdmitsOnlyPermittedKeys(t *testing.T) {
 	}
 }
 
-func TestOnlyAggregatorsFollowFormerNodes(t *testing.T) {
+func TestFormerNodesAreReplicatedToAggregatorsButNotProxies(t *testing.T) {
 	t.Parallel()
 	versions := map[string]bool{}
 	for role, want := range map[keyring.Role]bool{keyring.RoleProxy: false, keyring.RoleAggregator: true} {

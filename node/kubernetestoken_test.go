@@ -7,7 +7,7 @@ import (
 	"github.com/iapmesh/iapmesh/node"
 )
 
-func TestKubernetesTokensInNodeYAML(t *testing.T) {
+func TestInvalidKubernetesTokensConfigIsRejected(t *testing.T) {
 	t.Parallel()
 	const (
 		base  = "{name: a, region: eu, listen: {mesh: '127.0.0.1:1', proxy: '127.0.0.1:2'}, kubernetes_tokens: "

@@ -36,7 +36,7 @@ func (p *pemFiles) addPair(parent, certFile, keyFile string, use expiry.Use) {
 	}
 }
 
-// pemFiles lists every field of node.yaml that names certificates. TestEveryCertificateFieldGetsAWarning
+// pemFiles lists every field of node.yaml that names certificates. TestEveryCertificateFieldWarnsOfExpiry
 // fails if one is missing.
 func (c *Config) pemFiles() (p pemFiles) {
 	if c.loadsCertificates() {

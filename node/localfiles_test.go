@@ -67,13 +67,13 @@ func isCertificateField(path string) bool {
 
 // Every field of node.yaml or of a resource whose name suggests certificates must produce a warning when it
 // holds an expiring certificate, or be listed here with the reason why not.
-func TestEveryCertificateFieldGetsAWarning(t *testing.T) {
+func TestEveryCertificateFieldWarnsOfExpiry(t *testing.T) {
 	t.Parallel()
 	exempt := map[string]string{
 		"IdentityProvider saml.metadata_url":    "nodes fetch the metadata again",
 		"Route mcp.metadata_hosts[0]":           "host names",
-		"Route upstreams[0].client_certificate": "in a secret: see TestWarningsBeforeCertificatesExpire",
-		"Settings certificates[0]":              "in a secret: see TestExpiredCertificateBlocksNoOtherChange",
+		"Route upstreams[0].client_certificate": "in a secret: see TestExpiringDeviceCAAndClientCertificateCauseWarnings",
+		"Settings certificates[0]":              "in a secret: see TestExpiredCertificateDoesNotBlockUnrelatedChanges",
 		"Service tokens[0].keys_url":            "proxies fetch the keys again",
 	}
 	c := certtest.New("old", 365*certtest.Day, certtest.Day)

@@ -13,7 +13,7 @@ import (
 )
 
 // A proxy's warnings about its routes can fill the report, which then drops the later sources.
-func TestHungAuditDiskIsTheFirstWarning(t *testing.T) {
+func TestHungAuditDiskWarningIsListedBeforeOtherWarnings(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		logger := slog.New(slog.DiscardHandler)

@@ -25,7 +25,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-func TestCheckReadsBucketCredentialAndCAFiles(t *testing.T) {
+func TestCheckReportsUnusableBucketCredentialAndCAFiles(t *testing.T) {
 	t.Parallel()
 	key := node.Credential{File: buckettest.File(t, "key")}
 	var c node.Config
@@ -44,7 +44,7 @@ func TestCheckReadsBucketCredentialAndCAFiles(t *testing.T) {
 	}
 }
 
-func TestDialOutExcludesListenersAndOtherRoles(t *testing.T) {
+func TestDialOutConfigRejectsInboundListenersAndNonProxyRoles(t *testing.T) {
 	t.Parallel()
 	for more, want := range map[string]string{
 		"listen: {ops: '127.0.0.1:9464'}":     "",
@@ -65,7 +65,7 @@ func TestDialOutExcludesListenersAndOtherRoles(t *testing.T) {
 	}
 }
 
-func TestValidateChecksEntranceAddress(t *testing.T) {
+func TestValidateRejectsMalformedEntranceOrEntranceWithoutDialOut(t *testing.T) {
 	t.Parallel()
 	for more, want := range map[string]string{
 		"dial_out: true\nentrance: sites.example.com":         "",
@@ -86,7 +86,7 @@ func TestValidateChecksEntranceAddress(t *testing.T) {
 	}
 }
 
-func TestParseSettingsChecksEntranceAddress(t *testing.T) {
+func TestParseSettingsRejectsInvalidEntranceAddress(t *testing.T) {
 	t.Parallel()
 	for name, valid := range map[string]bool{"sites.example.com": true, "sites.example.com:443": true,
 		"https://sites.example.com": false, "0.0.0.0:443": false} {
@@ -239,7 +239,7 @@ func TestPprofListensOnlyOnLoopback(t *testing.T) {
 	}
 }
 
-func TestElectionTimeoutRange(t *testing.T) {
+func TestValidateRejectsElectionTimeoutOutOfRange(t *testing.T) {
 	t.Parallel()
 	for value, valid := range map[string]bool{"200ms": true, "10s": true, "1ms": false, "-1s": false, "1h": false} {
 		c, err := node.ReadConfig("node.yaml", strings.NewReader("name: a\nregion: eu\nroles: [control]\n"+

@@ -27,7 +27,7 @@ func awaitGated(t *testing.T, mesh *nodetest.Mesh, r *nodetest.Region, cause str
 	})
 }
 
-func TestNewRolloutRevisionIsUnreadyUntilItReachesTheMesh(t *testing.T) {
+func TestUpdatedNodeIsNotReadyUntilItCatchesUpWithLeader(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 	const noLeader = "has not caught up with a leader"
@@ -62,7 +62,7 @@ func TestNewRolloutRevisionIsUnreadyUntilItReachesTheMesh(t *testing.T) {
 	awaitGated(t, mesh, proxy, noLeader)
 }
 
-func TestRolloutOfControlNodeNeedsInboundConnections(t *testing.T) {
+func TestUpdatedControlNodeIsNotReadyUntilPeersCanConnectToIt(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
@@ -108,7 +108,7 @@ func TestRolloutWaitsUntilNewNameResolves(t *testing.T) {
 	proxy.AwaitReady()
 }
 
-func TestSingleControlNodePassesRolloutGate(t *testing.T) {
+func TestSingleControlNodeBecomesReadyDuringRollout(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 	mesh := nodetest.Start(t, "eu-west")

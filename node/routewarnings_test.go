@@ -16,7 +16,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestFullReportStillNamesEveryFailingUpstream(t *testing.T) {
+func TestReportAtSizeLimitStillCoversEveryFailingUpstream(t *testing.T) {
 	t.Parallel()
 	var failing []proxy.FailingUpstream
 	for i := range 100 {

@@ -102,7 +102,7 @@ func TestEveryShutdownPathMeetsDeadline(t *testing.T) {
 	}
 }
 
-func TestSupervisorsWaitLongerThanTheDeadline(t *testing.T) {
+func TestSupervisorStopTimeoutsExceedShutdownDeadline(t *testing.T) {
 	t.Parallel()
 	grace := stopWithin + abandonWithin + time.Second
 	for file, want := range map[string]string{

@@ -101,7 +101,7 @@ func TestAccessIgnoresRequestsThatCannotReachRoute(t *testing.T) {
 	}
 }
 
-func TestSameAccessGroupsUsersWithEqualAccess(t *testing.T) {
+func TestSameAccessKeyIsEqualOnlyForUsersWithEqualAccess(t *testing.T) {
 	t.Parallel()
 	groups := compile(t, wiki(t, `[{groups: [okta/eng]}]`, `[]`, ""))
 	emails := compile(t, wiki(t, `[{groups: [okta/eng]}, {emails: [bob@example.com]}]`, `[]`, ""))

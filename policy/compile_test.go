@@ -239,7 +239,7 @@ func TestDigestDependsOnlyOnContent(t *testing.T) {
 	}
 }
 
-func TestScheduleActiveTimes(t *testing.T) {
+func TestScheduleIsActiveOnlyOnItsDaysAndHoursInItsTimeZone(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		schedule policy.Schedule

@@ -98,7 +98,7 @@ func anonymous(r *policy.Request) {
 	r.Anonymous, r.Principal = true, identity.Identity{}
 }
 
-func TestShortFormRuleDecisions(t *testing.T) {
+func TestShortFormRulesApplyOnlyIfTheirConditionsMatch(t *testing.T) {
 	t.Parallel()
 	const everyone = `[{anyone: true}]`
 	for name, tc := range map[string]struct {

@@ -17,7 +17,7 @@ func device(authority string) edit {
 	return func(r *policy.Request) { r.Principal.Device = &identity.Device{Authority: authority} }
 }
 
-func TestRulesRequireACRAndDevice(t *testing.T) {
+func TestRulesEnforceACRAndDeviceConditions(t *testing.T) {
 	t.Parallel()
 	const both = `[{groups: [okta/eng], acr: [phr, phrh], devices: laptops}]`
 	for name, tc := range map[string]struct {
@@ -61,7 +61,7 @@ func TestExplainReportsACRAndDeviceConditions(t *testing.T) {
 	}
 }
 
-func TestCasesCoverEveryACRAndDevice(t *testing.T) {
+func TestCasesEnumeratesEveryACRAndDeviceCombination(t *testing.T) {
 	t.Parallel()
 	set := compile(t, wiki(t, `[{anyone: true, acr: [phr, mid], devices: laptops}]`, `[]`, ""))
 	for name, tc := range map[string]struct {

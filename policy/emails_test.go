@@ -21,7 +21,7 @@ func ofItems(allow, deny []policy.Item) policy.Source {
 	return policy.Source{Routes: []policy.Route{{Name: "wiki", Allow: allow, Deny: deny}}}
 }
 
-func TestRuleWithLongEmailList(t *testing.T) {
+func TestRuleWith10000EmailsMatchesExactlyTheListedAddresses(t *testing.T) {
 	t.Parallel()
 	list := []policy.Item{{Emails: staff(10_000), Paths: []string{"/api/"}}}
 	allows := compile(t, ofItems(list, nil))
@@ -72,7 +72,7 @@ func TestDenialDoesNotCopyEmailList(t *testing.T) {
 	}
 }
 
-func TestUsersOfOneListHaveTheSameAccess(t *testing.T) {
+func TestUsersOnSameEmailListHaveEqualSameAccessKey(t *testing.T) {
 	t.Parallel()
 	s := compile(t, ofItems([]policy.Item{{Emails: staff(3)}}, []policy.Item{{Emails: staff(1)}}))
 	key := func(verified, unverified string) string {

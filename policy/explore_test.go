@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-func TestExplorationBeyondBudgetIsNotProven(t *testing.T) {
+func TestExplorationThatExceedsStepBudgetIsReportedAsNotProven(t *testing.T) {
 	t.Parallel()
 	var networks []string
 	for i := range 100 {

@@ -38,7 +38,7 @@ func wantConsistentDecision(t *testing.T, s *policy.Set, r *policy.Request, want
 	}
 }
 
-func TestDenyMatchesGroupInsideListLikeName(t *testing.T) {
+func TestDenyRuleMatchesGroupInsideDelimitedGroupName(t *testing.T) {
 	t.Parallel()
 	const tenant = "3f2504e0-4f89-11d3-9a0c-0305e82c3301/"
 	s := compile(t, wiki(t, `[{authenticated: true}]`, `[{groups: [okta/contractors, "okta/cn=temps,ou=groups", `+
@@ -97,7 +97,7 @@ func TestDenyMatchesGroupInsideListLikeName(t *testing.T) {
 	}
 }
 
-func TestAllowNeverMatchesGroupInsideListLikeName(t *testing.T) {
+func TestAllowRuleNeverMatchesGroupInsideDelimitedGroupName(t *testing.T) {
 	t.Parallel()
 	const everyone, rule = `[{authenticated: true}]`, `@id("x") %s (principal, action, resource) `
 	cedar := func(effect, clause string) string { return strings.Replace(rule, "%s", effect, 1) + clause + ";" }
@@ -121,7 +121,7 @@ func TestAllowNeverMatchesGroupInsideListLikeName(t *testing.T) {
 	}
 }
 
-func TestGroupsOfAnyCaseProviderMatchCaseInsensitively(t *testing.T) {
+func TestGroupsOfCaseInsensitiveProviderMatchInAnyCase(t *testing.T) {
 	t.Parallel()
 	src := wiki(t, `[{groups: [okta/acme-corp, okta/OTHER]}]`, `[{groups: [okta/ACME-corp/Temps]}]`, "")
 	exact := compile(t, src)

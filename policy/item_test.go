@@ -17,7 +17,7 @@ import (
 const fullItem = `{groups: [okta/eng, okta/ops], methods: read, paths: [/api/, =/healthz], ips: [10.0.0.0/8, "2001:db8::/32"],
  mfa: 1h, hours: office, until: 2026-12-31T00:00Z}`
 
-func TestItemDecodes(t *testing.T) {
+func TestItemDecodesRuleFieldsFromYAML(t *testing.T) {
 	t.Parallel()
 	want := policy.Item{
 		Groups: []string{"okta/eng", "okta/ops"}, Methods: []string{"read"},
@@ -66,7 +66,7 @@ func TestItemRoundTripsThroughJSONAndYAML(t *testing.T) {
 	}
 }
 
-func TestItemDecodesStrictly(t *testing.T) {
+func TestItemDecodingRejectsInvalidInput(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct{ text, want string }{
 		"unknown key":              {"- groups: [okta/eng]\n  pathes: [/x/]", `items:2:3: [0]: unknown field "pathes": did you mean "paths"?`},

@@ -12,7 +12,7 @@ import (
 func tool(name string) edit    { return func(r *policy.Request) { r.Operation.Tool = name } }
 func account(name string) edit { return func(r *policy.Request) { r.Operation.Account = name } }
 
-func TestCedarReadsToolAndAccount(t *testing.T) {
+func TestCedarPoliciesCanMatchOnToolAndAccount(t *testing.T) {
 	t.Parallel()
 	set := compile(t, wiki(t, `[{anyone: true}]`, "", `
 		@id("tool") forbid(principal, action, resource) when { context has tool && context.tool like "drop*" };
@@ -123,7 +123,7 @@ func TestPermitWithToolsDoesNotApplyToRoutesWithoutTools(t *testing.T) {
 	}
 }
 
-func TestOtherPoliciesApplyBesideAPermitWithTools(t *testing.T) {
+func TestToolPermitDoesNotDisableOtherPoliciesOnRoutesWithoutTools(t *testing.T) {
 	t.Parallel()
 	set := compile(t, gateway(t, "", "", `
 		@id("tools") permit(principal, action, resource) unless { context has tool };

@@ -8,7 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-func TestOnlyRulesWithUnknownGroupsFailClosed(t *testing.T) {
+func TestOnlyRulesOnGroupsAddedAfterSignInFailClosed(t *testing.T) {
 	t.Parallel()
 	const eng, guests, added = `[{groups: [okta/eng]}]`, `[{groups: [okta/guests]}]`, `[{groups: [okta/new]}]`
 	var many strings.Builder // exceeds the limit on hashes, and gives the route an index

@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-func TestRecompileMatchesCompile(t *testing.T) {
+func TestRecompileGivesSameResultAsFullCompile(t *testing.T) {
 	t.Parallel()
 	source := func() policy.Source {
 		return wiki(t, `[{groups: [okta/eng], hours: office}, {services: [deploy]}, {groups: [service/builds]},

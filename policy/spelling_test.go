@@ -98,7 +98,7 @@ func tagged(s policy.Source) policy.Source {
 }
 
 // A path that is allowed as spelled stays allowed, unless a rule denies another spelling of it.
-func TestPathsAllowedAsSpelledStayAllowed(t *testing.T) {
+func TestAllowedPathStaysAllowedUnlessAnotherSpellingIsDenied(t *testing.T) {
 	t.Parallel()
 	s := compile(t, wiki(t, `[{authenticated: true, paths: [/Docs/, =/data/report.json, =/Index/, /api.v1/]}]`,
 		`[{paths: [/private/, =/data/report.xml]}]`,

@@ -93,7 +93,7 @@ func TestRunTestsReportsFailedExpectations(t *testing.T) {
 	}
 }
 
-func TestParseTestsIsStrict(t *testing.T) {
+func TestParseTestsRejectsInvalidInput(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct{ text, want string }{
 		"unknown key": {"tests:\n- name: a\n  reqest: {}",

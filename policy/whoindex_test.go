@@ -99,7 +99,7 @@ func TestPrincipalIndexDoesNotChangeDecisions(t *testing.T) {
 	}
 }
 
-func TestDistinctAccountsCoverEveryDecision(t *testing.T) {
+func TestDistinctAccountsKeepsRepresentativeForEveryDecision(t *testing.T) {
 	t.Parallel()
 	var list []string
 	for i := range 10 {
@@ -133,7 +133,7 @@ func TestDistinctAccountsCoverEveryDecision(t *testing.T) {
 	}
 }
 
-func TestAllAccountsAreDistinctIfPolicyComputesWithThem(t *testing.T) {
+func TestDistinctAccountsKeepsAllIfPolicyUsesAccountInExpression(t *testing.T) {
 	t.Parallel()
 	set := compile(t, gateway(t, "[{anyone: true}]", "", `@id("p") forbid (principal, action, resource) when {
 		context has account && resource.hasTag(context.account) };`))

@@ -111,7 +111,7 @@ func TestIncrementalVerificationDetectsDamage(t *testing.T) {
 	}
 }
 
-func TestBookmarksDoNotAdvanceWithUnreadAggregator(t *testing.T) {
+func TestBookmarksDoNotAdvanceIfAnAggregatorWasNotRead(t *testing.T) {
 	t.Parallel()
 	a, _, _ := threeRuns(t)
 	file := filepath.Join(t.TempDir(), "verified.json")

@@ -113,7 +113,7 @@ func TestBucketIndexSurvivesMergeAndDeletion(t *testing.T) {
 	a.checkRecords(0, 600)
 }
 
-func TestBucketUploadsCopyOnlyIfOriginalIsMissing(t *testing.T) {
+func TestBucketUploadsReplicaOnlyIfOriginalRecordsAreMissing(t *testing.T) {
 	t.Parallel()
 	for name, c := range map[string]struct {
 		then     func(s *bucketFixture, a *bucketAggregator)
@@ -231,7 +231,7 @@ func TestBucketMigrationUploadsLocalArchives(t *testing.T) {
 	c.checkRecords(0, 300)
 }
 
-func TestBucketKeepsTheLongestRetention(t *testing.T) {
+func TestBucketKeepsRecordsForLongestRetentionOfAnyAggregator(t *testing.T) {
 	t.Parallel()
 	s := newBucketFixture(t)
 	keep := func(days int) func(*collect.Config) {

@@ -15,9 +15,9 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 )
 
-// TestBucketAndDiskAreReadByDuckDB runs the SQL examples in docs/audit-log.md. It is part of `make
+// TestBucketAndDiskRecordsCanBeQueriedWithDuckDB runs the SQL examples in docs/audit-log.md. It is part of `make
 // e2e-apps`.
-func TestBucketAndDiskAreReadByDuckDB(t *testing.T) {
+func TestBucketAndDiskRecordsCanBeQueriedWithDuckDB(t *testing.T) {
 	t.Parallel()
 	duckdb := filepath.Join(os.Getenv("IAPMESH_APPS"), "duckdb", "bin", "duckdb")
 	if _, err := os.Stat(duckdb); err != nil {

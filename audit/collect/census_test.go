@@ -13,7 +13,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestProofReportsRecordsMissingPerAggregator(t *testing.T) {
+func TestVerificationReportsRecordsMissingFromEachAggregator(t *testing.T) {
 	t.Parallel()
 	a, b, _ := threeRuns(t)
 	all := slices.Concat(a, b)
@@ -40,7 +40,7 @@ func TestProofReportsRecordsMissingPerAggregator(t *testing.T) {
 	}
 }
 
-func TestProofDoesNotCountRecentRecordsAsMissing(t *testing.T) {
+func TestVerificationDoesNotCountRecentRecordsAsMissing(t *testing.T) {
 	t.Parallel()
 	check := fullCheck(t, indexedAggregator(t, nil))
 	check.Full, check.Aggregators = false, append(check.Aggregators,

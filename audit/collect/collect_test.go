@@ -136,7 +136,7 @@ func TestBrokenStreamsAndRestartsStoreEachRecordOnce(t *testing.T) {
 	}
 }
 
-func TestAggregatorDiscardsUnprovedRecordsAfterCrash(t *testing.T) {
+func TestAggregatorDiscardsRecordsWithoutCheckpointAfterCrash(t *testing.T) {
 	t.Parallel()
 	store := t.TempDir()
 	agg := serve(t, store)
@@ -305,7 +305,7 @@ func TestVerificationCombinesLogsOfSeveralAggregators(t *testing.T) {
 	}
 }
 
-func TestFollowQueryReturnsNewRecords(t *testing.T) {
+func TestFollowQueryStreamsNewRecordsAsTheyArrive(t *testing.T) {
 	t.Parallel()
 	agg := serve(t, t.TempDir())
 	n := start(t, "n1", t.TempDir(), func() *server { return agg })

@@ -109,7 +109,7 @@ func TestEventsAppearOnlyInEventQueries(t *testing.T) {
 }
 
 // The second aggregator copies the log and stores it in the bucket. The third has only the bucket.
-func TestContentSurvivesCopiesAndTheBucket(t *testing.T) {
+func TestRecordContentSurvivesReplicationAndBucketUpload(t *testing.T) {
 	t.Parallel()
 	s := newBucketFixture(t)
 	piece := outputEvent("secret\xff")

@@ -57,7 +57,7 @@ func TestAggregatorsCopyMissingRecordsFromEachOther(t *testing.T) {
 	c.checkProved(t, 80)
 }
 
-func TestCopiesAreSearchableButCountedSeparately(t *testing.T) {
+func TestReplicatedRecordsAreSearchableButCountedSeparately(t *testing.T) {
 	t.Parallel()
 	log := newRunFrames(t, run, 40, "", nil)
 	a, b := startCopying(t, "agg-a", t.TempDir(), retention{}), startCopying(t, "agg-b", t.TempDir(), retention{})
@@ -95,7 +95,7 @@ func TestCopiesAreSearchableButCountedSeparately(t *testing.T) {
 	}
 }
 
-func TestCopiesOfOldRecordsAreNotPackedImmediately(t *testing.T) {
+func TestOldReplicatedRecordsAreNotArchivedImmediately(t *testing.T) {
 	t.Parallel()
 	a, now := startCopying(t, "agg-a", t.TempDir(), retention{}), time.Now().Add(day)
 	b := startCopying(t, "agg-b", t.TempDir(), retention{now: func() time.Time { return now }})
@@ -273,7 +273,7 @@ func aggregatorWithFourSegments(t *testing.T, keep time.Duration) *copyingAggreg
 	return a
 }
 
-func TestCopiesExpireWithTheirRecords(t *testing.T) {
+func TestCopierDoesNotFetchExpiredRecords(t *testing.T) {
 	t.Parallel()
 	a, b := aggregatorWithFourSegments(t, 100*day), startCopying(t, "agg-b", t.TempDir(), retention{keep: 25 * day})
 	toA := b.copyFromPeer(t, &peerLink{peer: a})

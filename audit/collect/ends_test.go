@@ -57,7 +57,7 @@ func openEndReasons(p *collect.Proof) (all collect.EndReason) {
 	return all
 }
 
-func TestProofIsCompleteOnlyIfItReachesKnownEnd(t *testing.T) {
+func TestVerificationIsCompleteOnlyIfLogReachesReportedEnd(t *testing.T) {
 	t.Parallel()
 	const tail = "-ffffffffffffffff:0"
 	a, b, c := threeRuns(t)
@@ -112,7 +112,7 @@ func TestProofIsCompleteOnlyIfItReachesKnownEnd(t *testing.T) {
 	}
 }
 
-func TestProofToleratesOnlyUnreportedEndOfTimedOutNode(t *testing.T) {
+func TestTimedOutNodesLogVerifiesOnlyIfReportedRecordsAreStored(t *testing.T) {
 	t.Parallel()
 	a, b, _ := threeRuns(t)
 	whole, short := slices.Concat(a, b), slices.Concat(a, b.part(0, 20))
@@ -159,7 +159,7 @@ func TestProofToleratesOnlyUnreportedEndOfTimedOutNode(t *testing.T) {
 	}
 }
 
-func TestAcceptedUnknownEndDoesNotCoverStoredRecords(t *testing.T) {
+func TestAcceptingUnknownLogEndDoesNotHideLossOfStoredRecords(t *testing.T) {
 	t.Parallel()
 	a, _, _ := threeRuns(t)
 	check := checkWithLogEnd(a.part(0, 30), nodeRevoked, nil)
@@ -183,7 +183,7 @@ func TestIncrementalVerificationDetectsMissingLogEnd(t *testing.T) {
 	}
 }
 
-func TestUnknownEndOfOlderReleaseDoesNotFailProof(t *testing.T) {
+func TestUnknownLogEndOfOlderReleaseDoesNotFailVerification(t *testing.T) {
 	t.Parallel()
 	a, _, _ := threeRuns(t)
 	for _, state := range []iapmeshv1.NodeState{nodeActive, nodeLeft} {
@@ -204,7 +204,7 @@ func TestUnknownEndOfOlderReleaseDoesNotFailProof(t *testing.T) {
 	}
 }
 
-func TestProofFromOneOfTwoAggregatorsRequiresWholeLog(t *testing.T) {
+func TestVerificationWithOneOfTwoAggregatorsRequiresWholeLog(t *testing.T) {
 	t.Parallel()
 	a, _, _ := threeRuns(t)
 	for name, tc := range map[string]struct {
@@ -323,7 +323,7 @@ func TestAwaitEndsWaitsForTheFinalReportOfADeletedNode(t *testing.T) {
 	}
 }
 
-func TestProofReadsFromBucketInsteadOfCache(t *testing.T) {
+func TestVerificationReadsFromBucketInsteadOfCache(t *testing.T) {
 	t.Parallel()
 	for name, damage := range map[string]func(s *bucketFixture, name string, size int64){
 		"overwritten": func(s *bucketFixture, name string, size int64) { s.put(name, make([]byte, size)) },

@@ -191,7 +191,7 @@ func TestExportLimitsBatchSize(t *testing.T) {
 	}
 }
 
-func TestExportMetrics(t *testing.T) {
+func TestExportMetricsCountSentAndWaitingRecords(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	agg := serve(t, dir)

@@ -36,7 +36,7 @@ func statusAfter(e *collect.Exporter, d time.Duration) collect.ExportStatus {
 	return e.Status()
 }
 
-func TestExportStallsAfterNinetySecondsWithoutDelivery(t *testing.T) {
+func TestExportIsReportedStalledAfter90SecondsWithoutDelivery(t *testing.T) {
 	t.Parallel()
 	all, errDown := newRunFrames(t, 5, 40, "", nil), errors.New("connection refused")
 	for name, c := range map[string]struct {
@@ -82,7 +82,7 @@ func TestExportStallsAfterNinetySecondsWithoutDelivery(t *testing.T) {
 	}
 }
 
-func TestExportWithoutRecordsDoesNotStall(t *testing.T) {
+func TestIdleExportIsNotReportedAsStalled(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		a, r := startCopying(t, "agg-1", t.TempDir(), retention{}), &receiver{failing: true}
@@ -93,7 +93,7 @@ func TestExportWithoutRecordsDoesNotStall(t *testing.T) {
 	})
 }
 
-func TestExportStallEndsWithDelivery(t *testing.T) {
+func TestExportStallStatusClearsAfterSuccessfulDelivery(t *testing.T) {
 	t.Parallel()
 	all := newRunFrames(t, 5, 50, "", nil)
 	synctest.Test(t, func(t *testing.T) {
@@ -118,7 +118,7 @@ func TestExportStallEndsWithDelivery(t *testing.T) {
 	})
 }
 
-func TestSlowExportDoesNotStall(t *testing.T) {
+func TestSlowExportIsNotReportedAsStalled(t *testing.T) {
 	t.Parallel()
 	all := newRunFrames(t, 5, 40, "", nil)
 	synctest.Test(t, func(t *testing.T) {

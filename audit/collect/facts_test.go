@@ -234,7 +234,7 @@ func TestSearchMatchesValuesInRecordDetails(t *testing.T) {
 	}
 }
 
-func TestSearchJoinsOldOutcomesToDecisionsOrReportsGap(t *testing.T) {
+func TestSearchMatchesOldOutcomesViaTheirDecisionOrReportsGap(t *testing.T) {
 	t.Parallel()
 	proxy := newNamedLog("n2")
 	proxy.longRequest("near", anaActor, "10.0.0.1", 0)
@@ -256,7 +256,7 @@ func TestSearchJoinsOldOutcomesToDecisionsOrReportsGap(t *testing.T) {
 	})
 }
 
-func TestSearchReportsGapsForIncompleteRecords(t *testing.T) {
+func TestSearchWarnsIfRecordsLackDataThatFilterNeeds(t *testing.T) {
 	t.Parallel()
 	control := newNamedLog("n1")
 	control.action("session", audit.KindRevocation, "admin/o", "action", "revoke.session", "value", "SESSION1A")

@@ -123,7 +123,7 @@ func TestShipperFailsOverToHealthyAggregator(t *testing.T) {
 
 // The shipper retries the failed near aggregator with increasing backoff, and sends it new records once it
 // recovers. No record is stored by both aggregators.
-func TestShipperFailsBackToNearAggregator(t *testing.T) {
+func TestShipperReturnsToNearestAggregatorAfterItRecovers(t *testing.T) {
 	t.Parallel()
 	near, far := serve(t, t.TempDir()), serve(t, t.TempDir())
 	var clock, tries atomic.Int64

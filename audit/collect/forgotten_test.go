@@ -75,7 +75,7 @@ func (s *fixedStore) add(t *testing.T, l fixedLog, run audit.Run, at time.Time) 
 		&iapmeshv1.FetchResponse{Node: id, Run: run.String(), Part: &iapmeshv1.FetchResponse_Checkpoint{Checkpoint: signed}})
 }
 
-func TestVerifyLogsOfNodesNoLongerInState(t *testing.T) {
+func TestVerificationCoversLogsOfNodesDeletedFromState(t *testing.T) {
 	t.Parallel()
 	wrote := func(node string, r audit.Record) fixedLog { return fixedLog{node, node, "agg", r, false} }
 	admits := func(by, node, roles string) fixedLog {

@@ -322,7 +322,7 @@ func TestAggregatorRejectsInvalidShipMessages(t *testing.T) {
 	}
 }
 
-func TestAggregatorReportsForkAndRejectsRestOfRun(t *testing.T) {
+func TestAggregatorReportsForkedLogAndRejectsItsLaterRecords(t *testing.T) {
 	t.Parallel()
 	first, other := newHandmadeLog("n1", "a", "b", "c"), newHandmadeLog("n1", "a", "X", "c")
 	longer := newHandmadeLog("n1", "a", "b", "c", "d")
@@ -377,7 +377,7 @@ func TestAggregatorReportsForkAndRejectsRestOfRun(t *testing.T) {
 	}
 }
 
-func TestWelcomeReportsResumePosition(t *testing.T) {
+func TestAggregatorTellsConnectingNodeWhereToResume(t *testing.T) {
 	t.Parallel()
 	a := open(t, t.TempDir())
 	defer a.Close()

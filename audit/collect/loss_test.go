@@ -99,7 +99,7 @@ func (s runFrames) withoutAll(kind audit.FrameKind, from uint64) runFrames {
 	return slices.DeleteFunc(slices.Clone(s), func(f audit.Frame) bool { return f.Kind == kind && f.Seq >= from })
 }
 
-func TestLossIsReportedExactlyAndCanBeAccepted(t *testing.T) {
+func TestLostRecordRangesAreReportedAndCanBeAccepted(t *testing.T) {
 	t.Parallel()
 	a, b, c := threeRuns(t)
 
@@ -162,7 +162,7 @@ func TestLossReportIncludesTimeSpanAndFormerAggregators(t *testing.T) {
 	}
 }
 
-func TestAcceptedLossDoesNotCoverOtherDamage(t *testing.T) {
+func TestAcceptingOneLossDoesNotHideOtherDamage(t *testing.T) {
 	t.Parallel()
 	a, _, c := threeRuns(t)
 	accepted := acceptLosses(checkOf(staticAggregator{held: slices.Concat(a, c.part(20, 50))}).Prove(t.Context()))

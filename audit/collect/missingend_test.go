@@ -16,7 +16,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestMissingEndIsReportedWithItsTimeSpan(t *testing.T) {
+func TestTruncatedLogIsReportedWithTimeSpanOfMissingRecords(t *testing.T) {
 	t.Parallel()
 	a, _, _ := threeRuns(t)
 	end := reportedEnd(5, 50, 20)
@@ -37,7 +37,7 @@ func TestMissingEndIsReportedWithItsTimeSpan(t *testing.T) {
 	}
 }
 
-func TestTamperingIsNotReportedAsMissingEnd(t *testing.T) {
+func TestTamperingIsNotReportedAsTruncatedLog(t *testing.T) {
 	t.Parallel()
 	a, b, _ := threeRuns(t)
 	altered := slices.Clone(a.part(0, 20))
@@ -67,7 +67,7 @@ func TestTamperingIsNotReportedAsMissingEnd(t *testing.T) {
 	}
 }
 
-func TestScrubWarnsOfMissingEndUntilItIsAccepted(t *testing.T) {
+func TestScrubWarnsOfTruncatedLogUntilLossIsAccepted(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		reason       string

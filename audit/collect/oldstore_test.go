@@ -15,7 +15,7 @@ import (
 // The binary of release 0.6 wrote, packed and indexed testdata/store-0.6. Ana and Bob each download 200 kB
 // slowly, and Ana is blocked and unblocked. A service calls before and after its key is revoked, a proxy
 // tries to join with a revoked key, and the route wiki is updated.
-func TestStoreOfRelease06ReturnsCompleteResults(t *testing.T) {
+func TestSearchOfStoreWrittenByRelease06ReturnsCompleteResults(t *testing.T) {
 	t.Parallel()
 	const serviceKey, proxyKey = "pr5botvtcgttgafx", "v7dd3hlnru5jiein"
 

@@ -12,7 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-func TestQueryFilters(t *testing.T) {
+func TestQueryReturnsOnlyRecordsThatMatchFilters(t *testing.T) {
 	t.Parallel()
 	a := open(t, t.TempDir())
 	defer a.Close()

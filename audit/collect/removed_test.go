@@ -12,7 +12,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestRemovedAggregatorAcknowledgesNothing(t *testing.T) {
+func TestRemovedAggregatorDoesNotAcknowledgeRecords(t *testing.T) {
 	t.Parallel()
 	removed := must.Get(collect.Open(collect.Config{
 		Dir: t.TempDir(), Mesh: "m", Node: "agg", Signer: audit.SignWith(key("agg")), NodeKey: public,
@@ -36,7 +36,7 @@ func TestRemovedAggregatorAcknowledgesNothing(t *testing.T) {
 }
 
 // Aggregators close the connections of a node when it is removed, which is just before the node stops.
-func TestShipperReconnectsForItsLastRecords(t *testing.T) {
+func TestShipperReconnectsAtShutdownToSendRemainingRecords(t *testing.T) {
 	t.Parallel()
 	agg := serve(t, t.TempDir())
 	var disconnect atomic.Pointer[func()]

@@ -70,7 +70,7 @@ func TestScrubRepairsDamageThatOccurredWhileStopped(t *testing.T) {
 	})
 }
 
-func TestDamageWithoutACopyWarnsUntilItIsAccepted(t *testing.T) {
+func TestUnrepairableDamageWarnsUntilLossIsAccepted(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -112,7 +112,7 @@ func TestDamageWithoutACopyWarnsUntilItIsAccepted(t *testing.T) {
 	})
 }
 
-func TestEveryReaderTriggersRepairOfDamage(t *testing.T) {
+func TestAnyReadOfDamagedFileTriggersRepair(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -269,7 +269,7 @@ func TestRestoringFileFromBackupClearsWarning(t *testing.T) {
 	a.checkIntact()
 }
 
-func TestScrubRepairsColumnThatOnlySQLReads(t *testing.T) {
+func TestScrubRepairsDamageInColumnUsedOnlyBySQLQueries(t *testing.T) {
 	t.Parallel()
 	a := singleAggregator(t, true)
 	path := a.files(t, ".parquet")[0]
@@ -303,7 +303,7 @@ func TestStartupKeepsRecordsThatFollowDamage(t *testing.T) {
 	}
 }
 
-func TestDamageIsOnlyReportedWithoutAuditStoreFeature(t *testing.T) {
+func TestDamageIsReportedButNotRepairedIfAuditStoreFeatureIsOff(t *testing.T) {
 	t.Parallel()
 	a := newScrubFixture(t, "agg", nil)
 	numberedRun(scrubRecords).send(t, a.Aggregator, 0, scrubRecords)
@@ -424,7 +424,7 @@ func TestMissingLogOfDepartedNodeWarnsUntilItArrives(t *testing.T) {
 	a.requireWarning("")
 }
 
-func TestGapFilledByAnotherAggregatorIsNotLoss(t *testing.T) {
+func TestRecordsHeldByAnotherAggregatorAreNotReportedLost(t *testing.T) {
 	t.Parallel()
 	a, b, w := newScrubFixture(t, "agg", nil), newScrubFixture(t, "agg-b", nil), numberedRun(50)
 	a.peer = b

@@ -9,7 +9,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestQueryByDeviceRegionAndResult(t *testing.T) {
+func TestQueryFiltersByDeviceRegionAndResult(t *testing.T) {
 	t.Parallel()
 	a := newArchiveFixture(t, func(c *collect.Config) {
 		c.Writer = func(node string) *audit.Writer {

@@ -26,7 +26,7 @@ func (s *countingStream) Send(r *iapmeshv1.QueryResponse) error {
 	return nil
 }
 
-func TestQueriesOmitSearchRecordsByDefault(t *testing.T) {
+func TestQueriesOmitRecordsOfAuditSearchesByDefault(t *testing.T) {
 	t.Parallel()
 	a := newArchiveFixture(t, func(c *collect.Config) {
 		c.Writer = func(node string) *audit.Writer { return &audit.Writer{Node: node, Control: true} }

@@ -8,7 +8,7 @@ import (
 )
 
 // Otherwise, access that was used only in the missing records would count as unused.
-func TestLastOpenedReportsLogCompleteOnlyAfterMissingRecords(t *testing.T) {
+func TestLastOpenedReportsLogCompleteOnlySinceLastGap(t *testing.T) {
 	t.Parallel()
 	begin := time.Now().Add(-time.Minute).Truncate(time.Second)
 

@@ -157,7 +157,7 @@ func (c factCase) entries() []collect.Entry {
 	return []collect.Entry{e}
 }
 
-func TestFactCasesCoverEveryRecordKind(t *testing.T) {
+func TestExportTestCasesCoverEveryRecordKind(t *testing.T) {
 	t.Parallel()
 	cases := slices.Collect(maps.Values(factCases()))
 	for _, kind := range auditfacts.StoredKinds() {
@@ -192,7 +192,7 @@ func flatten(into map[string]any, path string, value any) {
 	}
 }
 
-func TestOCSFMapsEveryKind(t *testing.T) {
+func TestEveryRecordKindMapsToOCSFEvent(t *testing.T) {
 	t.Parallel()
 	r := newReceiver(t, func(http.ResponseWriter, *http.Request, string) {})
 	for name, tc := range factCases() {
@@ -277,7 +277,7 @@ func (v otlpValue) String() string {
 	return v.StringValue + v.IntValue + strings.Join(items, ",")
 }
 
-func TestOTLPMapsEveryKind(t *testing.T) {
+func TestEveryRecordKindMapsToOTLPLogRecord(t *testing.T) {
 	t.Parallel()
 	type logRecord struct {
 		SeverityNumber int
@@ -311,7 +311,7 @@ func TestOTLPMapsEveryKind(t *testing.T) {
 	}
 }
 
-func TestSyslogSeverityOfEveryKind(t *testing.T) {
+func TestEveryRecordKindGetsExpectedSyslogSeverity(t *testing.T) {
 	t.Parallel()
 	l, caFile := tlsServer(t, tls.NoClientCert)
 	received := make(chan string, 1)

@@ -89,7 +89,7 @@ func samples() []collect.Entry {
 	return []collect.Entry{allowed, anonymous, forged, admin}
 }
 
-func TestOCSFExportFormat(t *testing.T) {
+func TestOCSFExportSendsEventsThatIncludeOriginalRecord(t *testing.T) {
 	t.Parallel()
 	r := newReceiver(t, func(w http.ResponseWriter, r *http.Request, _ string) {
 		if r.Header.Get("Authorization") != "Bearer t0ken" || r.Header.Get("Content-Type") != "application/json" {
@@ -174,7 +174,7 @@ func TestOCSFHTTPMethodIsLimitedToSchemaValues(t *testing.T) {
 	}
 }
 
-func TestOTLPExportFormatAndResponseHandling(t *testing.T) {
+func TestOTLPExportEncodesRecordsAndHandlesResponses(t *testing.T) {
 	t.Parallel()
 	answer := `{}`
 	r := newReceiver(t, func(w http.ResponseWriter, _ *http.Request, _ string) { _, _ = io.WriteString(w, answer) })

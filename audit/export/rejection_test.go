@@ -43,7 +43,7 @@ func TestExportErrorIncludesReceiversExplanation(t *testing.T) {
 	}
 }
 
-func TestReceiversExplanationIsStrippedOfSecrets(t *testing.T) {
+func TestSecretsAreRedactedFromReceiverErrorMessages(t *testing.T) {
 	t.Parallel()
 	const apiKey = "Zq81hTn4Lw0pXv7cRb52"
 	e := entry(0)

@@ -29,7 +29,7 @@ func useAnonymousShare(t *testing.T, s *spool.Spool) {
 	<-s.Hasten()
 }
 
-func TestAnonymousShareSurvivesRestartUntilAcknowledged(t *testing.T) {
+func TestAnonymousQuotaStaysUsedAfterRestartUntilAcknowledged(t *testing.T) {
 	t.Parallel()
 	cfg := smallConfig(t)
 	s, stop := startSpool(t, cfg)
@@ -55,7 +55,7 @@ func TestAnonymousShareSurvivesRestartUntilAcknowledged(t *testing.T) {
 	}
 }
 
-func TestAnonymousShareAccountsForPathInOutcome(t *testing.T) {
+func TestAnonymousQuotaCountsPathInOutcomeRecord(t *testing.T) {
 	t.Parallel()
 	cfg := smallConfig(t)
 	s, _ := startSpool(t, cfg)
@@ -76,7 +76,7 @@ func TestAnonymousShareAccountsForPathInOutcome(t *testing.T) {
 	}
 }
 
-func TestUsersDoNotUseTheAnonymousShare(t *testing.T) {
+func TestAuthenticatedRequestsDoNotUseAnonymousQuota(t *testing.T) {
 	t.Parallel()
 	cfg := smallConfig(t)
 	s, stop := startSpool(t, cfg)
@@ -90,7 +90,7 @@ func TestUsersDoNotUseTheAnonymousShare(t *testing.T) {
 	}
 }
 
-func TestRefusalsAndGapsBeyondTheShareAreOnlyCounted(t *testing.T) {
+func TestRefusalsAndGapsOverAnonymousQuotaAreRecordedAsCounts(t *testing.T) {
 	t.Parallel()
 	cfg := smallConfig(t)
 	s, stop := startSpool(t, cfg)

@@ -10,7 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-func TestReadEndMatchesInMemoryEnd(t *testing.T) {
+func TestLogEndReadFromDiskMatchesLogEndInMemory(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	if _, err := spool.ReadEnd(dir); !fault.Is(err, fault.NotFound) {

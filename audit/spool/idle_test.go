@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 )
 
-func TestCheckpointSigningSchedule(t *testing.T) {
+func TestCheckpointsAreSignedEverySecondOrEveryMinuteWhenIdle(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s, stop := startSpool(t, config(t.TempDir()))

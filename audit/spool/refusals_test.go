@@ -82,7 +82,7 @@ func TestFirstRefusalsFromSourceAreRecordedIndividually(t *testing.T) {
 	}
 }
 
-func TestRefusalCountKeepsRouteAndKey(t *testing.T) {
+func TestRefusalCountRecordIncludesRouteAndKey(t *testing.T) {
 	t.Parallel()
 	s, _ := startSpool(t, config(t.TempDir()))
 	r := spool.NewRefusals(s, slog.New(slog.DiscardHandler))
@@ -137,7 +137,7 @@ func flushed(t *testing.T, s *spool.Spool, r *spool.Refusals, n uint64) []audit.
 	return readUntilProved(t, s, nil, s.RunName(), n+1)[s.RunName()].records[1:]
 }
 
-func TestRefusalFloodKeepsRevokedSessionAndSignInsDistinct(t *testing.T) {
+func TestRefusalFloodCountsRevokedSessionsAndSignInsSeparately(t *testing.T) {
 	t.Parallel()
 	s, _ := startSpool(t, config(t.TempDir()))
 	r := spool.NewRefusals(s, slog.New(slog.DiscardHandler))

@@ -7,7 +7,7 @@ import (
 )
 
 // Otherwise a viewer could fill the reserve, and the leader would refuse changes.
-func TestSearchRecordsDoNotUseReserve(t *testing.T) {
+func TestSearchAuditRecordsDoNotUseReservedSpoolSpace(t *testing.T) {
 	t.Parallel()
 	s := &Spool{cfg: Config{Reserve: 800}}
 

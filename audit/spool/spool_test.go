@@ -157,7 +157,7 @@ func eventually(t testing.TB, what string, ok func() bool) {
 	waittest.Eventually(t, what, ok)
 }
 
-func TestRecordsAreReadBackInOrderAndProved(t *testing.T) {
+func TestRecordsAreReadBackInOrderAndCoveredByCheckpoint(t *testing.T) {
 	t.Parallel()
 	s, _ := startSpool(t, config(t.TempDir()))
 	// Wait for more space than the records need.
@@ -208,7 +208,7 @@ func TestRecordsAreReadBackInOrderAndProved(t *testing.T) {
 
 // A run is never continued after a restart: the directory may be a copy, and another process may have
 // written more of that run.
-func TestRestartBeginsNewRunThatNamesPreviousRun(t *testing.T) {
+func TestRestartStartsNewRunThatReferencesPreviousRun(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	s, stop := startSpool(t, config(dir))
@@ -250,7 +250,7 @@ func TestManyRestartsUseLittleSpace(t *testing.T) {
 
 // The scenario is that two processes wrote the same run, and from sequence number 3 on, the aggregator has
 // the other process's records.
-func TestRefusedRecordsAreRepeatedInAnotherRun(t *testing.T) {
+func TestRecordsRejectedByAggregatorAreRewrittenInNewRun(t *testing.T) {
 	t.Parallel()
 	s, _ := startSpool(t, config(t.TempDir()))
 	var ids []audit.ID
@@ -287,7 +287,7 @@ func TestRefusedRecordsAreRepeatedInAnotherRun(t *testing.T) {
 	}
 }
 
-func TestTornSegmentEndIsTruncatedAndRestIsProved(t *testing.T) {
+func TestTornWriteIsTruncatedAndEarlierRecordsAreCheckpointed(t *testing.T) {
 	t.Parallel()
 	for name, tear := range map[string]func(data []byte, end int) []byte{
 		"half a frame": func(d []byte, end int) []byte { return append(d[:end:end], d[0:40]...) },
@@ -353,7 +353,7 @@ func segments(t testing.TB, dir string) []string {
 	return names
 }
 
-func TestDamagedSegmentIsReportedAsCountedGap(t *testing.T) {
+func TestDamagedSegmentProducesGapRecord(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	s, stop := startSpool(t, config(dir))

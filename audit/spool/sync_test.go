@@ -31,7 +31,7 @@ func (f countedFile) Sync() error {
 }
 
 // These tests use a fake clock, which advances only while all goroutines are blocked.
-func TestSpoolSyncTiming(t *testing.T) {
+func TestSpoolBatchesFsyncsButSyncsAwaitedRecordsPromptly(t *testing.T) {
 	t.Parallel()
 	for name, test := range map[string]func(t *testing.T, s *spool.Spool, disk *countingDisk){
 		"a record that nobody waits for: within 25 ms": func(t *testing.T, s *spool.Spool, disk *countingDisk) {

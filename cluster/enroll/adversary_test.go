@@ -28,7 +28,7 @@ import (
 )
 
 // These tests cover attackers who try to join without authorization: man-in-the-middle attacks, replays,
-// cross-protocol signatures and half-open connections. TestNonControlNodeOnlyRedirects,
+// cross-protocol signatures and half-open connections. TestNonControlNodeRedirectsJoinerWithoutSeeingRequest,
 // TestSignaturesAreBoundToConnection, TestSignaturesCoverEntireRequest and
 // TestOlderTLSAndOtherProtocolsAreRefused cover further attacks.
 
@@ -140,7 +140,7 @@ func contextWithTimeout(t testing.TB, d time.Duration) context.Context {
 // A repeated request is answered again on its original connection, and refused on any other, even from the
 // same joining node. Two joining nodes each get their own node record, in whichever order their requests
 // arrive.
-func TestJoinReplayIsAcceptedOnlyOnOriginalConnection(t *testing.T) {
+func TestReplayedJoinRequestIsAcceptedOnlyOnOriginalConnection(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	addr := mesh.serve(mesh.certificate(true), mesh.admit)

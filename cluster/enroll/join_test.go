@@ -28,7 +28,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestJoinEnrollsNode(t *testing.T) {
+func TestJoinReturnsCertificateChainAndMeshIdentity(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	r := mesh.request(mesh.serve(mesh.certificate(true), mesh.admit))
@@ -85,7 +85,7 @@ func TestJoinerTrustsOnlyPinnedControlNodes(t *testing.T) {
 
 // A node of the same mesh that is not a control node never receives a join request. It may only point to
 // the control nodes.
-func TestNonControlNodeOnlyRedirects(t *testing.T) {
+func TestNonControlNodeRedirectsJoinerWithoutSeeingRequest(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	asked := func(context.Context, *iapmeshv1.RelayJoinRequest) (*iapmeshv1.JoinResponse, error) {
@@ -256,7 +256,7 @@ func TestJoinDoesNotRetryAfterRefusal(t *testing.T) {
 
 // After a CA rotation, the response contains cross-certificates as well as roots. The node presents the
 // cross-certificates in its chain, but does not trust them as roots.
-func TestCrossCertificatesAreNotRoots(t *testing.T) {
+func TestJoinerDoesNotTrustCrossCertificatesAsRoots(t *testing.T) {
 	t.Parallel()
 	mesh, next := newTestMesh(t), newTestMesh(t)
 	cross, err := keyring.CrossSign(next.authority, next.caKey, mesh.authority, time.Now())
@@ -277,7 +277,7 @@ func TestCrossCertificatesAreNotRoots(t *testing.T) {
 
 // The joining node validates the response. A certificate for another key or under another root would give
 // it the wrong identity.
-func TestInvalidResponseIsRejected(t *testing.T) {
+func TestJoinRejectsCertificateForWrongKeyOrRoot(t *testing.T) {
 	t.Parallel()
 	other := newTestMesh(t)
 	for name, change := range map[string]func(mesh *testMesh, a *iapmeshv1.JoinResponse){
@@ -404,7 +404,7 @@ func TestStalledJoinersDoNotBlockOthers(t *testing.T) {
 
 // A client that sends too many requests is told to wait, and is admitted after waiting. Few of its requests
 // reach the leader.
-func TestFloodIsRateLimited(t *testing.T) {
+func TestJoinRequestFloodIsRateLimited(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	addr := mesh.serve(mesh.certificate(true), mesh.admit)

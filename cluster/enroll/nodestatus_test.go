@@ -103,7 +103,7 @@ func TestMembershipStatusRequiresNodeKey(t *testing.T) {
 	}
 }
 
-func TestMembershipStatusIsServedUnderOldName(t *testing.T) {
+func TestMembershipStatusIsAlsoServedUnderLegacyRPCName(t *testing.T) {
 	t.Parallel()
 	s := newMembershipServer(t, true)
 	conn, err := (peer.Pinned{Pin: s.secret.Pin()}).Dial(timeoutContext(t), s.addr)

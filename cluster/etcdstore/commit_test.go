@@ -12,7 +12,7 @@ import (
 )
 
 // The error kind matters, because the CLI signs a revocation itself only if the mesh is Unavailable.
-func TestCommitToFullEtcdIsInDoubt(t *testing.T) {
+func TestCommitOutcomeIsUnknownWhenEtcdIsOutOfSpace(t *testing.T) {
 	t.Parallel()
 	err := etcdstore.Failure(rpctypes.ErrNoSpace)
 	if !errors.Is(err, store.ErrInDoubt) || !fault.Is(err, fault.Unavailable) {

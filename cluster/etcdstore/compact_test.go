@@ -100,7 +100,7 @@ func TestSharedEtcdIsReportedButNotCompacted(t *testing.T) {
 	}
 }
 
-func TestLongHistoryIsReportedIfUserCannotCompact(t *testing.T) {
+func TestUncompactedHistoryIsReportedIfEtcdUserCannotCompact(t *testing.T) {
 	t.Parallel()
 	addr := startEtcd(t)
 	m, _, _ := writeLongHistory(t, withUser(t, addr, config(addr, "/m/", "control-1")))
@@ -108,7 +108,7 @@ func TestLongHistoryIsReportedIfUserCannotCompact(t *testing.T) {
 }
 
 // The interceptor answers as etcd 3.5.28 and 3.6.0 do: https://github.com/etcd-io/etcd/issues/21663.
-func TestMemberHealthWhenStatusRequiresRoot(t *testing.T) {
+func TestMemberProblemsAreReportedWithoutStatusPermission(t *testing.T) {
 	t.Parallel()
 	addr := startEtcd(t)
 	cut := newTCPProxy(t, "").addr

@@ -7,7 +7,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/store"
 )
 
-func TestEpochOfMapsIndexToRevision(t *testing.T) {
+func TestEpochOfReturnsEpochThatContainsIndex(t *testing.T) {
 	t.Parallel()
 	for index, want := range map[int64]uint64{1: 1, 7: 1, 4710: 1, 4711: 2, 4999: 2, 5000: 9, 1 << 50: 9} {
 		r, _, err := etcdstore.EpochOf([]byte("1@7 2@4711 9"), 5000, index)

@@ -20,7 +20,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 )
 
-func TestConformance(t *testing.T) {
+func TestEtcdStorePassesConformanceSuite(t *testing.T) {
 	t.Parallel()
 	etcd := startEtcd(t) // shared, as a user's etcd may be; each harness has its own prefix
 	var meshes atomic.Int32
@@ -239,7 +239,7 @@ func TestDifferentClusterTriggersFullReload(t *testing.T) {
 	}
 }
 
-func TestStoreBehaviorWhileEtcdIsUnreachable(t *testing.T) {
+func TestStoreIsUnavailableUntilStateIsLoadedFromEtcd(t *testing.T) {
 	t.Parallel()
 	etcd := startEtcd(t)
 	w := newTCPProxy(t, "")

@@ -125,7 +125,7 @@ func TestResentCommitKeepsLaterWriteAndReportsItsOwnRevision(t *testing.T) {
 }
 
 // The error must not be Conflict, which would promise that nothing was written.
-func TestCommitWhoseIDWasOverwrittenIsInDoubt(t *testing.T) {
+func TestCommitOutcomeIsUnknownIfItsIDWasOverwritten(t *testing.T) {
 	t.Parallel()
 	etcd := startEtcd(t)
 	node, faults := openWithFaults(t, etcd)
@@ -161,7 +161,7 @@ func TestRecordsAreNotResentAfterALostResponse(t *testing.T) {
 	}
 }
 
-func TestCommitRefusedByAllMembersIsNotInDoubt(t *testing.T) {
+func TestCommitRefusedByAllMembersIsDefiniteFailure(t *testing.T) {
 	t.Parallel()
 	node, faults := openWithFaults(t, startEtcd(t))
 	ctx, cancel := context.WithCancel(t.Context())

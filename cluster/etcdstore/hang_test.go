@@ -31,7 +31,7 @@ func (l blockingLogHandler) Handle(_ context.Context, r slog.Record) error {
 	return nil
 }
 
-func TestChangesArriveWhileTheDiskHangs(t *testing.T) {
+func TestChangesAreDeliveredWhileDiskHangs(t *testing.T) {
 	t.Parallel()
 	r := startRestorable(t)
 	held, repaired := make(chan struct{}), make(chan struct{})

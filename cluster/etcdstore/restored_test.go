@@ -34,7 +34,7 @@ func lead(t *testing.T, m runningStore) <-chan ledTerm {
 }
 
 // The backup contains the leader's lease, so etcd alone would let the term continue.
-func TestRestoreEndsTheTermBeforeTheStateIsVisible(t *testing.T) {
+func TestRestoreEndsLeaderTermBeforeRestoredStateIsVisible(t *testing.T) {
 	t.Parallel()
 	r := startRestorable(t)
 	terms := lead(t, r.nodes[0])
@@ -60,7 +60,7 @@ func TestRestoreEndsTheTermBeforeTheStateIsVisible(t *testing.T) {
 }
 
 // The leader may run a release that does not end its own term after a restore.
-func TestFollowerEndsTheTermOfARestoredHistory(t *testing.T) {
+func TestFollowerEndsOldLeaderTermAfterEtcdRestore(t *testing.T) {
 	t.Parallel()
 	r := startRestorable(t)
 	<-lead(t, r.nodes[0])
@@ -105,7 +105,7 @@ func TestTermIsNotReusedAfterARestore(t *testing.T) {
 	}
 }
 
-func TestDeletedStateIsKeptUntilEtcdIsRestored(t *testing.T) {
+func TestNodeKeepsStateDeletedFromEtcdUntilEtcdIsRestored(t *testing.T) {
 	t.Parallel()
 	for _, deleted := range []string{"/m/", "/m/data/", "/m/head", "/m/epoch"} {
 		t.Run(strings.ReplaceAll(deleted, "/", "_"), func(t *testing.T) {

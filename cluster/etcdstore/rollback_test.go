@@ -201,7 +201,7 @@ func TestCommitAfterRollbackSucceedsOnlyInNewEpoch(t *testing.T) {
 
 // An etcd that has lost all data must not be taken as the mesh's state. Otherwise the mesh would either
 // admit everyone again or admit nobody.
-func TestWipedEtcdIsNotTrusted(t *testing.T) {
+func TestNodeKeepsItsStateWhenEtcdIsWiped(t *testing.T) {
 	t.Parallel()
 	r := startRestorable(t)
 	have := commitAll(t, r, txntest.Put("k", "kept"))

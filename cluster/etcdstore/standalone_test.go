@@ -14,7 +14,7 @@ import (
 )
 
 // The command that creates a mesh writes the initial state with RunAlone, and it may be run again.
-func TestStandaloneCommandUsesEtcd(t *testing.T) {
+func TestRunAloneWritesInitialStateToEtcd(t *testing.T) {
 	t.Parallel()
 	c := etcdstore.Config{Client: clientv3.Config{Endpoints: []string{"http://" + startEtcd(t)}}, NodeID: "n-1",
 		Logger: slog.New(slog.DiscardHandler)}

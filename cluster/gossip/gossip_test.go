@@ -160,7 +160,7 @@ func (n *node) broadcastUntilReceived(t *testing.T, msg string, others ...*node)
 	})
 }
 
-func TestMemberFailsAndRejoinsAtNewAddress(t *testing.T) {
+func TestFailedMemberCanRejoinAtNewAddress(t *testing.T) {
 	t.Parallel()
 	cluster := newTestCluster(t)
 	registry := prometheus.NewRegistry()
@@ -347,7 +347,7 @@ func TestSetKeysRemovesEveryOldKey(t *testing.T) {
 	}
 }
 
-func TestUnauthenticatedStreamsAreLimited(t *testing.T) {
+func TestUnauthenticatedStreamsAreLimitedPerAddress(t *testing.T) {
 	t.Parallel()
 	cluster := newTestCluster(t)
 	registry := prometheus.NewRegistry()

@@ -10,7 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/gossip"
 )
 
-func TestOnlyRepeatedMemberlistFailureWarns(t *testing.T) {
+func TestMemberlistFailureIsLoggedAsWarningOnlyIfItPersists(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		var out strings.Builder

@@ -59,7 +59,7 @@ func TestSearchFindsLeaderAmongCandidates(t *testing.T) {
 	}
 }
 
-func TestCallerCancelsSearch(t *testing.T) {
+func TestFailureCallbackCanCancelLeaderSearch(t *testing.T) {
 	t.Parallel()
 	enough := errors.New("enough")
 

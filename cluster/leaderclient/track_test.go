@@ -62,7 +62,7 @@ func (n *trackedNode) stream(ctx context.Context, c iapmeshv1.MeshServiceClient,
 	return nil
 }
 
-func TestCallsShareOneSearchWithBackoff(t *testing.T) {
+func TestConcurrentCallsShareOneLeaderSearchWithBackoff(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		n := startTracking(t)
@@ -119,7 +119,7 @@ func TestWaitingCallsResumePromptlyAfterElection(t *testing.T) {
 	}
 }
 
-func TestCallSucceedsWhileTheLeaderRefusesTheStream(t *testing.T) {
+func TestCallSucceedsWhileLeaderRefusesTrackingStream(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		n := startTracking(t)

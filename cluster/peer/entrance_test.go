@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-func TestEntranceConnectionsEvictOnlyEachOther(t *testing.T) {
+func TestTunneledConnectionsDoNotEvictDirectConnections(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	p := m.port(m.node("ctl", keyring.RoleControl), func(c *peer.Config) { c.MaxAnonymous = 1 },

@@ -87,7 +87,7 @@ func call(t *testing.T, c healthv1.HealthClient, options ...grpc.CallOption) err
 	return err
 }
 
-func TestRPCBetweenNodesEnforcesQuarantine(t *testing.T) {
+func TestRPCBetweenNodesIsDeniedForQuarantinedNode(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	s := m.service("c1", map[string]peer.Policy{peer.ProtoMesh: peer.AnyNode})
@@ -159,7 +159,7 @@ func TestAdminProtocolAcceptsAdminsButNotNodes(t *testing.T) {
 	}
 }
 
-func TestJoinerIsAnonymous(t *testing.T) {
+func TestServerSeesJoiningNodeAsAnonymousCaller(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	s := m.service("c1", map[string]peer.Policy{peer.ProtoJoin: peer.Nobody})
@@ -225,7 +225,7 @@ func TestJoinerTrustsOnlyPinnedRoot(t *testing.T) {
 	}
 }
 
-func TestDialerWithoutViewVerifiesServerAgainstBundle(t *testing.T) {
+func TestDialerWithoutMeshStateVerifiesServerAgainstCABundle(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	mesh := map[string]peer.Policy{peer.ProtoMesh: peer.AnyNode}

@@ -12,7 +12,7 @@ import (
 
 // A lingering connection stays open so that the peer can be told that it was revoked. It no longer
 // authorizes any request.
-func TestLingeringConnectionStaysOpenButIsDenied(t *testing.T) {
+func TestRevokedPeersConnectionLingersButAuthorizesNothing(t *testing.T) {
 	t.Parallel()
 	m, server, d, c := lingeringConn(t, time.Hour)
 
@@ -31,7 +31,7 @@ func TestLingeringConnectionStaysOpenButIsDenied(t *testing.T) {
 }
 
 // Every new view triggers a recheck. The rechecks must not extend the linger period.
-func TestLingeringConnectionClosesDespiteRechecks(t *testing.T) {
+func TestRechecksDoNotExtendConnectionLingerPeriod(t *testing.T) {
 	t.Parallel()
 	m, server, _, c := lingeringConn(t, 50*time.Millisecond)
 	m.setState("n1", keyring.NodeRevoked)

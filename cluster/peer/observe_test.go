@@ -10,7 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-func TestDialerObservesOnlyNetworkOutcomes(t *testing.T) {
+func TestDialerReportsNetworkOutcomesButNotCanceledDials(t *testing.T) {
 	t.Parallel()
 	const address = "10.0.0.2:7443"
 	m := newMesh(t)

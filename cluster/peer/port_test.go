@@ -23,7 +23,7 @@ var allProtos = map[string]peer.Policy{
 	"known":         peer.KnownNode, "proxies": peer.Proxy,
 }
 
-func TestAdmissionByProtocolAndPeer(t *testing.T) {
+func TestEachProtocolAdmitsOnlyPeersItsPolicyAllows(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	now := time.Now() // freeze the server's clock, because the test covers the tolerance for clock skew
@@ -303,7 +303,7 @@ func TestStalledHandshakeTimesOut(t *testing.T) {
 	waitForClose(t, c)
 }
 
-func TestAnonymousConnectionsAreBounded(t *testing.T) {
+func TestOldestAnonymousConnectionIsEvictedAtLimit(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	server := m.port(m.node("c1", keyring.RoleControl), func(c *peer.Config) { c.MaxAnonymousPerSource = 2 },
@@ -340,7 +340,7 @@ func TestAnonymousConnectionsAreBounded(t *testing.T) {
 
 // A removed node loses its existing connections. It may open new ones for the few protocols that still
 // admit it, but they are limited like anonymous connections.
-func TestRemovedNodeIsTreatedAsAnonymous(t *testing.T) {
+func TestRemovedNodeGetsAnonymousConnectionLimits(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	server := m.port(m.node("c1", keyring.RoleControl), func(c *peer.Config) { c.MaxAnonymousPerSource = 1 },
@@ -364,7 +364,7 @@ func TestRemovedNodeIsTreatedAsAnonymous(t *testing.T) {
 	}
 }
 
-func TestVerifiedConnectionsAreBounded(t *testing.T) {
+func TestAuthenticatedConnectionsAreLimitedPerProtocol(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	server := m.port(m.node("c1", keyring.RoleControl), func(c *peer.Config) { c.MaxConns = 1 }, allProtos)
@@ -395,7 +395,7 @@ func TestVerifiedConnectionsAreBounded(t *testing.T) {
 	waittest.Eventually(t, "a new connection is admitted", func() bool { return dialAndEcho(t, d, peer.ProtoMesh, "c1", server.addr) == nil })
 }
 
-func TestPortWithoutViewAdmitsOnlyJoins(t *testing.T) {
+func TestListenerWithoutMeshStateAdmitsOnlyJoins(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	cert := m.node("n1", keyring.RoleProxy)
@@ -422,7 +422,7 @@ func TestPortWithoutViewAdmitsOnlyJoins(t *testing.T) {
 	}
 }
 
-func TestRenewalSwapsTheCertificate(t *testing.T) {
+func TestServerPresentsRenewedCertificate(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	first := m.node("c1", keyring.RoleControl)

@@ -119,7 +119,7 @@ func TestEmptyMemberHidesStaleStateDuringCatchUp(t *testing.T) {
 
 // The first entry after a start does not carry the commit index, so without the marker file no entry is
 // known to be committed.
-func TestSingleMemberStartsWithoutMarker(t *testing.T) {
+func TestSingleMemberStartsWithoutCommitMarkerFile(t *testing.T) {
 	t.Parallel()
 	g := newGroup(t, 1, func(_ int, c *raftstore.Config) {
 		c.Heartbeat = 100 * time.Millisecond

@@ -184,7 +184,7 @@ func TestLeaderWithoutQuorumNeitherCommitsNorSyncs(t *testing.T) {
 	}
 }
 
-func TestCanceledCommitIsInDoubt(t *testing.T) {
+func TestCanceledCommitReportsUnknownOutcome(t *testing.T) {
 	t.Parallel()
 	disk := newFaultyDisk()
 	g := newGroup(t, 1, func(_ int, c *raftstore.Config) { *c = raftstore.WithDisk(*c, disk.wrap) })
@@ -378,7 +378,7 @@ func TestLaggingFollowerCatchesUpFromSnapshot(t *testing.T) {
 	}
 }
 
-func TestAddAndRemoveMembers(t *testing.T) {
+func TestMembersCanBeAddedPromotedAndRemoved(t *testing.T) {
 	t.Parallel()
 	g := newGroup(t, 1, nil)
 	first := g.leader()

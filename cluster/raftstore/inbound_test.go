@@ -13,7 +13,7 @@ import (
 
 // The third member is added while the second is cut off, and then the leader fails. The second member must
 // vote for a candidate that it does not know yet.
-func TestMemberVotesForUnknownCandidate(t *testing.T) {
+func TestMemberVotesForCandidateMissingFromItsConfiguration(t *testing.T) {
 	t.Parallel()
 	g := newGroup(t, 2, nil)
 	first, second := g.members[0], g.members[1]
@@ -35,7 +35,7 @@ func TestMemberVotesForUnknownCandidate(t *testing.T) {
 
 // If two of three members withheld their votes because of a leader that is gone, no election could ever
 // succeed.
-func TestCandidateVotesDespiteKnownLeader(t *testing.T) {
+func TestCandidateGrantsPreVoteDespiteEarlierLeaderHeartbeat(t *testing.T) {
 	t.Parallel()
 	g := newGroup(t, 1, func(_ int, c *raftstore.Config) {
 		c.Heartbeat, c.Election = 100*time.Millisecond, time.Hour // becomes a candidate quickly, and stays one

@@ -12,7 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/txntest"
 )
 
-func TestCommitIsNotReportedIfTheMarkerFails(t *testing.T) {
+func TestCommitIsNotAcknowledgedIfCommitMarkerWriteFails(t *testing.T) {
 	t.Parallel()
 	g := newGroup(t, 1, func(_ int, c *raftstore.Config) { c.DiskStall = diskStallLimit })
 	m := g.leader()
@@ -42,7 +42,7 @@ func TestCommitIsNotReportedIfTheMarkerFails(t *testing.T) {
 }
 
 // If a write replaced the newest mark, a power cut during that write would lose a reported commit.
-func TestMarkerSlotsAlternateAcrossRestarts(t *testing.T) {
+func TestCommitMarkerWritesAlternateSlotsAcrossRestarts(t *testing.T) {
 	t.Parallel()
 	const slot = 64
 	g := newGroup(t, 1, fastTiming)

@@ -27,7 +27,7 @@ func (w *recordingPipeline) AppendEntries(
 
 // A follower treats all of its entries up to the announced index as committed, and it may still have
 // entries from a deposed leader. So a nudge must not announce more than the pipeline has sent.
-func TestNudgeDoesNotCommitUnsentEntries(t *testing.T) {
+func TestCommitNotificationDoesNotCoverUnsentEntries(t *testing.T) {
 	t.Parallel()
 	w := &recordingPipeline{}
 	pipeline, nudge := raftstore.NudgedPipeline(w)

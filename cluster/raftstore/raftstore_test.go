@@ -15,7 +15,7 @@ import (
 // history is small, so that the test suite quickly exceeds it.
 const history = 32
 
-func TestConformanceOfSingleMember(t *testing.T) {
+func TestSingleMemberPassesStoreConformanceSuite(t *testing.T) {
 	t.Parallel()
 	storetest.Run(t, func(t *testing.T) storetest.Harness {
 		g := newGroup(t, 1, func(_ int, c *raftstore.Config) { c.History = history })
@@ -34,7 +34,7 @@ func TestConformanceOfSingleMember(t *testing.T) {
 }
 
 // The suite treats the whole group as one store, regardless of which member is the leader.
-func TestConformanceOfThreeMemberGroup(t *testing.T) {
+func TestThreeMemberGroupPassesStoreConformanceSuite(t *testing.T) {
 	t.Parallel()
 	storetest.Run(t, func(t *testing.T) storetest.Harness {
 		g := newGroup(t, 3, func(_ int, c *raftstore.Config) { c.History = history })
@@ -106,7 +106,7 @@ func (s groupStore) RunAsLeader(ctx context.Context, f func(context.Context, sto
 }
 
 // The suite reads at a follower and commits at the leader.
-func TestReaderConformanceOfFollower(t *testing.T) {
+func TestFollowerPassesReaderConformanceSuite(t *testing.T) {
 	t.Parallel()
 	storetest.RunReader(t, func(t *testing.T) storetest.ReaderHarness {
 		g := newGroup(t, 3, func(_ int, c *raftstore.Config) { c.History = history })

@@ -184,7 +184,7 @@ func TestRestartRestoresSnapshotAndLaterLog(t *testing.T) {
 	}
 }
 
-func TestDirectoryIsLockedByOneProcess(t *testing.T) {
+func TestSecondOpenOfSameDirectoryFails(t *testing.T) {
 	t.Parallel()
 	g := newGroup(t, 1, nil)
 	_, err := g.tryStart(g.members[0].cfg, "")
@@ -193,7 +193,7 @@ func TestDirectoryIsLockedByOneProcess(t *testing.T) {
 	}
 }
 
-func TestOnlyReadsWorkBeforeRun(t *testing.T) {
+func TestStoreServesReadsButRejectsCommitsBeforeRun(t *testing.T) {
 	t.Parallel()
 	g := newGroup(t, 1, nil)
 	m := g.members[0]

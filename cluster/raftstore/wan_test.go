@@ -156,7 +156,7 @@ func (c stallingConn) Write(b []byte) (int, error) {
 	return c.Conn.Write(b)
 }
 
-func TestLeaderSurvivesDelays(t *testing.T) {
+func TestLeaderKeepsLeadershipDespiteNetworkDelays(t *testing.T) {
 	t.Parallel()
 	const ms = time.Millisecond
 	var current raftstore.Config
@@ -202,7 +202,7 @@ func TestLeaderSurvivesDelays(t *testing.T) {
 	}
 }
 
-func TestSilentLeaderIsReplaced(t *testing.T) {
+func TestUnresponsiveLeaderIsReplaced(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := startWAN(t, 300*time.Millisecond, make([]raftstore.Config, 3)...)
@@ -255,7 +255,7 @@ func TestRestartedMemberCatchesUpWithoutBackoff(t *testing.T) {
 	})
 }
 
-func TestTransfersToAnAbsentMemberDoNotBlockCommits(t *testing.T) {
+func TestLeadershipTransferToDownMemberDoesNotBlockCommits(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := startWAN(t, 20*time.Millisecond, make([]raftstore.Config, 3)...)

@@ -98,7 +98,7 @@ func TestStateIsEncryptedOnDisk(t *testing.T) {
 }
 
 // No matter where the last write was cut short, all earlier writes must survive.
-func TestTornTailIsDiscarded(t *testing.T) {
+func TestPartialLastWriteIsDiscardedOnOpen(t *testing.T) {
 	t.Parallel()
 	cfg, states := populatedReplica(t)
 	whole, err := os.ReadFile(stateFile(cfg))
@@ -177,7 +177,7 @@ func TestCorruptFileIsSetAsideAndRefetched(t *testing.T) {
 	}
 }
 
-func TestForeignFileIsRejectedAndKept(t *testing.T) {
+func TestStateFileOfAnotherMeshOrNodeIsRejectedAndKept(t *testing.T) {
 	t.Parallel()
 	original, states := populatedReplica(t)
 	for name, change := range map[string]func(*replica.Config){
@@ -197,7 +197,7 @@ func TestForeignFileIsRejectedAndKept(t *testing.T) {
 	}
 }
 
-func TestDirectoryIsLockedByOneProcess(t *testing.T) {
+func TestSecondOpenOfSameDirectoryFails(t *testing.T) {
 	t.Parallel()
 	cfg, _ := populatedReplica(t)
 	r, err := replica.Open(cfg)

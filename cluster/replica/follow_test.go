@@ -98,7 +98,7 @@ func TestSecretIsVisibleOnlyDuringGroupMembership(t *testing.T) {
 }
 
 // If a node's scope changes while its revision stays the same, the node and its watches still get a reset.
-func TestChangedScopeResetsAtSameRevision(t *testing.T) {
+func TestScopeChangeResetsReplicaEvenAtSameRevision(t *testing.T) {
 	t.Parallel()
 	s := newStore(t)
 	rev := txntest.Commit(t, s, txntest.Put("secret/x", "v", "plain", "v"))
@@ -280,7 +280,7 @@ func followSilently(
 	return stream.Context().Err()
 }
 
-func TestFollowerLeavesUnresponsiveSource(t *testing.T) {
+func TestFollowerDisconnectsFromUnresponsiveSource(t *testing.T) {
 	t.Parallel()
 	s := newStore(t)
 	mute := listen(t, &source{follow: followSilently})
@@ -470,7 +470,7 @@ func TestPongsReportAgeAndLeader(t *testing.T) {
 }
 
 // A node's second stream closes its first, so that a connection that died unnoticed holds no resources.
-func TestNewStreamClosesOldStream(t *testing.T) {
+func TestFollowersSecondStreamClosesItsFirst(t *testing.T) {
 	t.Parallel()
 	src := serve(t, replica.ServerConfig{Reader: newStore(t)})
 	begin := func() grpc.BidiStreamingClient[iapmeshv1.FollowRequest, iapmeshv1.FollowResponse] {

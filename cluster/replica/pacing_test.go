@@ -128,7 +128,7 @@ func (f *fleet) commit(keys ...string) {
 
 const largeFleet = 40
 
-func TestRoutineCommitsAreSentBeforeTheNextPong(t *testing.T) {
+func TestBatchedCommitsAreFlushedBeforeNextPong(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := startFleet(t, largeFleet)
@@ -143,7 +143,7 @@ func TestRoutineCommitsAreSentBeforeTheNextPong(t *testing.T) {
 	})
 }
 
-func TestUrgentCommitIsNeverHeld(t *testing.T) {
+func TestRevocationIsReplicatedWithoutBatchingDelay(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := startFleet(t, largeFleet)
@@ -156,7 +156,7 @@ func TestUrgentCommitIsNeverHeld(t *testing.T) {
 	})
 }
 
-func TestRoutineCommitIsSentWithoutPing(t *testing.T) {
+func TestBatchedCommitIsSentEvenIfFollowerDoesNotPing(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := startFleet(t, largeFleet)
@@ -178,7 +178,7 @@ func TestSmallMeshDoesNotDelayCommits(t *testing.T) {
 	})
 }
 
-func TestAddressedWriteReachesOnlyItsRecipient(t *testing.T) {
+func TestWriteAddressedToOneNodeIsReplicatedOnlyToThatNode(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := startFleet(t, 2)

@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/txntest"
 )
 
-func TestConformance(t *testing.T) {
+func TestReplicaPassesConformanceSuite(t *testing.T) {
 	t.Parallel()
 	storetest.RunReader(t, func(t *testing.T) storetest.ReaderHarness {
 		s := newStore(t)

@@ -24,7 +24,7 @@ func newChannelSender(t *testing.T, turns turnstile, room int) (*sender, chan *i
 	return &sender{ctx: t.Context(), stream: channelStream{sent: sent}, turns: turns}, sent
 }
 
-func TestCommitsWaitAtAFullTurnstileButPongsDoNot(t *testing.T) {
+func TestSendConcurrencyLimitDelaysCommitsButNotPongs(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		turns := make(turnstile, 1)
@@ -47,7 +47,7 @@ func TestCommitsWaitAtAFullTurnstileButPongsDoNot(t *testing.T) {
 	})
 }
 
-func TestStalledFollowerDoesNotOccupyTheTurnstile(t *testing.T) {
+func TestStalledFollowerDoesNotHoldSendConcurrencySlot(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		turns := make(turnstile, 1)

@@ -71,7 +71,7 @@ func wantNext(t *testing.T, next func() string, want ...string) {
 	}
 }
 
-func TestNewMapHasNoState(t *testing.T) {
+func TestReadsAreUnavailableUntilStateIsLoaded(t *testing.T) {
 	t.Parallel()
 	m := statemap.New(store.Revision{}, 8)
 	if _, err := m.Get(t.Context(), "a"); !fault.Is(err, fault.Unavailable) {
@@ -105,7 +105,7 @@ func TestReplacedStateResetsWatchesAtSameRevision(t *testing.T) {
 	wantNext(t, caughtUp, "1.3 c")
 }
 
-func TestHistoryIsBounded(t *testing.T) {
+func TestChangeHistoryIsLimitedByCountAndSize(t *testing.T) {
 	t.Parallel()
 	m := statemap.New(at(1), 3)
 	for i := range uint64(6) {
@@ -173,7 +173,7 @@ func TestWatchResumesOnlyWithinSameHistory(t *testing.T) {
 	}
 }
 
-func TestListIsInKeyOrderAndByPrefix(t *testing.T) {
+func TestListFiltersByPrefixAndSortsByKey(t *testing.T) {
 	t.Parallel()
 	m := statemap.New(at(1), 8)
 	replaceState(m, 2, "node/a", "node/a/b", "node/b", "node0", "node", "nodf", "m", "node/é", "node/\U0010ffff", "node/A",

@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-func TestFileContentsAreRefusedWithoutBeingShown(t *testing.T) {
+func TestFileContentsPassedAsPathAreRejectedAndNotPrinted(t *testing.T) {
 	t.Parallel()
 	const contents = "users:\n- name: ana\n  user:\n    token: hunter2\n"
 

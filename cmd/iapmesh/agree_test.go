@@ -87,9 +87,9 @@ type consistencyChecker struct {
 	seen  map[string]int
 }
 
-// TestCommandsAgreeWithProxies applies random configurations to a mesh of two regions. It checks that the
+// TestPolicyCommandsPredictProxyDecisions applies random configurations to a mesh of two regions. It checks that the
 // policy, explain, diff and access commands predict what the proxies do.
-func TestCommandsAgreeWithProxies(t *testing.T) {
+func TestPolicyCommandsPredictProxyDecisions(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 

@@ -81,7 +81,7 @@ func timeOut(ctx context.Context) error {
 	return fault.Wrap(fault.Unavailable, ctx.Err())
 }
 
-func TestAdviceOnLaggingNodesNeedsNoFullStatus(t *testing.T) {
+func TestRevokeListsLaggingNodesWithoutFetchingFullStatus(t *testing.T) {
 	t.Parallel()
 	leader := &busyLeader{}
 	status, output := leader.run(t, "revoke node n-2 --timeout 5m")
@@ -91,7 +91,7 @@ func TestAdviceOnLaggingNodesNeedsNoFullStatus(t *testing.T) {
 	}
 }
 
-func TestCascadeSurvivesOneTimedOutLookup(t *testing.T) {
+func TestCascadingKeyRevocationSurvivesOneTimedOutLookup(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 

@@ -12,7 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-func TestCascadeOutlastsTimeoutAndShowsProgress(t *testing.T) {
+func TestCascadingKeyRevocationShowsProgressAfterCallTimeout(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 

@@ -16,7 +16,7 @@ import (
 
 // The proxy is in a region of 20 nodes, without a control node. Neither the nodes nor the CLI can connect to its
 // mesh port, so only gossip from its neighbors reaches it.
-func TestPrintedCommandReachesCutOffProxy(t *testing.T) {
+func TestSuggestedRevokeCommandReachesPartitionedProxy(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 

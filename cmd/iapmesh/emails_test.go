@@ -45,7 +45,7 @@ func addClaimantProvider(t *testing.T, mesh *nodetest.Mesh) {
 		"client_secret: {secret: dev-client}}}", issuer, mesh.CertPEM()))
 }
 
-func TestUnverifiedAddressIsReportedButGrantsNoRole(t *testing.T) {
+func TestUnverifiedEmailIsReportedButGrantsNoRole(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 

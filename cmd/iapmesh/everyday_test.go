@@ -7,7 +7,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-func TestEverydayScripts(t *testing.T) {
+func TestCommonConfigAndUserCommandsPassCLIScripts(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 

@@ -49,7 +49,7 @@ func checkExample(root *cobra.Command, line string) error {
 	return nil
 }
 
-func TestExamplesUseCurrentCommands(t *testing.T) {
+func TestHelpExamplesUseOnlyValidCommands(t *testing.T) {
 	t.Parallel()
 	root := newRootCommand(cli.New(nil, nil, nil))
 	root.InitDefaultCompletionCmd()

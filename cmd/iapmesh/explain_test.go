@@ -92,7 +92,7 @@ func TestExplainUsesPoliciesInForceAtRequestTime(t *testing.T) {
 	}
 }
 
-func TestExplainCoversRefusalsWithoutPolicyDecision(t *testing.T) {
+func TestExplainDescribesFailuresThatInvolvedNoPolicy(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 

@@ -8,7 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-func TestExportCanBeEditedAndAppliedRepeatedly(t *testing.T) {
+func TestExportedConfigCanBeEditedAndAppliedRepeatedly(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 

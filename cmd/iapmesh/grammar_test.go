@@ -36,7 +36,7 @@ func visibleCommands(parent *cobra.Command) (paths []string) {
 	return paths
 }
 
-func TestNounFirstSpellingsHaveTheFullHelp(t *testing.T) {
+func TestNounFirstCommandAliasesShowSameHelpAsVerbFirst(t *testing.T) {
 	t.Parallel()
 	for _, s := range compat.Spellings() {
 		paragraphs := strings.Split(outputOf(t, s.VerbFirst+" --help"), "\n\n")
@@ -102,7 +102,7 @@ func TestHelpAndReferenceListEveryCommandOnce(t *testing.T) {
 	}
 }
 
-func TestUserBuildHasBothSpellings(t *testing.T) {
+func TestEndUserBuildHasVerbFirstAndNounFirstCommands(t *testing.T) {
 	t.Parallel()
 	c := cli.New(nil, nil, nil)
 	root := newUserTree(c)
@@ -118,7 +118,7 @@ func TestUserBuildHasBothSpellings(t *testing.T) {
 	}
 }
 
-func TestTokenAndConnectSkipAdministrativeCommands(t *testing.T) {
+func TestTokenAndConnectDoNotBuildAdminCommandTree(t *testing.T) {
 	t.Parallel()
 	for _, name := range []string{"token", "connect"} {
 		if cli.Lookup(newRootCommandFor(cli.New(nil, nil, nil), []string{name}), "apply") != nil {

@@ -66,7 +66,7 @@ func TestGuidesShowEveryStepTheReaderMustRun(t *testing.T) {
 	}
 }
 
-func TestHiddenWorkFindsDisallowedSteps(t *testing.T) {
+func TestGuideCheckDetectsRequiredStepsHiddenFromReader(t *testing.T) {
 	t.Parallel()
 	want := []string{
 		"exec iapmesh key issue --name a --key-out a.key",

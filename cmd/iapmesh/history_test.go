@@ -91,7 +91,7 @@ func TestHistoryListsChangesAndUndoRevertsThem(t *testing.T) {
 	}
 }
 
-func TestUndoAfterALeaderChange(t *testing.T) {
+func TestUndoRevertsChangeMadeUnderPreviousLeader(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 

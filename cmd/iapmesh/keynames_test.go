@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-func TestKeyCommandsDuringOutage(t *testing.T) {
+func TestKeyCommandsPrintFullNamesAndAdviceDuringOutage(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 

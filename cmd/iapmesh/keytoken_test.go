@@ -13,10 +13,10 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/tier"
 )
 
-// TestKeysThatRequirePlatformToken runs the scripts in testdata/token with two extra commands. "token FILE
+// TestTokenBoundKeyCommandsPassCLIScripts runs the scripts in testdata/token with two extra commands. "token FILE
 // KEY-NAME SUBJECT" writes a platform token. "hides FILE" fails if the last standard error contains any
 // part of the token in FILE.
-func TestKeysThatRequirePlatformToken(t *testing.T) {
+func TestTokenBoundKeyCommandsPassCLIScripts(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 

@@ -24,9 +24,9 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-// TestUserScripts runs the scripts in testdata/users, which test the end-user commands against a mesh with
+// TestEndUserCommandsPassCLIScripts runs the scripts in testdata/users, which test the end-user commands against a mesh with
 // an identity provider and an application.
-func TestUserScripts(t *testing.T) {
+func TestEndUserCommandsPassCLIScripts(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 
@@ -35,16 +35,16 @@ func TestUserScripts(t *testing.T) {
 	runUserScripts(t, mesh, "users")
 }
 
-// TestRequestScripts needs its own mesh, because its script counts the users and revokes an approver.
-func TestRequestScripts(t *testing.T) {
+// TestUserCanRequestTemporaryGroupMembershipFromCLI needs its own mesh, because its script counts the users and revokes an approver.
+func TestUserCanRequestTemporaryGroupMembershipFromCLI(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 
 	runUserScripts(t, nodetest.Start(t, "eu-west"), "requests")
 }
 
-// TestUserScriptsWithoutRefreshTokens needs its own mesh, because its script moves the clock.
-func TestUserScriptsWithoutRefreshTokens(t *testing.T) {
+// TestCLISignOutEndsSessionThatHasNoRefreshToken needs its own mesh, because its script moves the clock.
+func TestCLISignOutEndsSessionThatHasNoRefreshToken(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 
@@ -55,7 +55,7 @@ func TestUserScriptsWithoutRefreshTokens(t *testing.T) {
 	runUserScripts(t, mesh, "online")
 }
 
-func TestCLISignOutWithoutLeader(t *testing.T) {
+func TestCLISignOutIsQueuedWhileThereIsNoLeader(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 
@@ -69,7 +69,7 @@ func TestCLIWorksWithoutLeader(t *testing.T) {
 	runUserScripts(t, nodetest.Start(t, "eu-west", "us-east", "ap-south"), "offline")
 }
 
-func TestIdleCLIWaitsForLeader(t *testing.T) {
+func TestIdleCLILoginRetriesUntilLeaderIsElected(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 

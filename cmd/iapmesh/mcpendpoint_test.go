@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-func TestExplainAndDiffKnowDefaultMCPEndpoints(t *testing.T) {
+func TestExplainAndDiffAccountForDefaultMCPEndpoints(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 

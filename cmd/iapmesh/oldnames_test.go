@@ -78,7 +78,7 @@ func parseCommandLine(t *testing.T, args ...string) (got, stderr string) {
 	return got, errs.String()
 }
 
-func TestEachReleasedCommandWorksOrNamesItsSuccessor(t *testing.T) {
+func TestEachReleasedCommandWorksOrNamesItsReplacement(t *testing.T) {
 	t.Parallel()
 	commands, flags := compat.Commands(), compat.Flags()
 	used := map[string]bool{}
@@ -249,7 +249,7 @@ func readOld(kind, fields string) (err error) {
 	return err
 }
 
-func TestEachReleasedFieldIsReadOrNamesItsSuccessor(t *testing.T) {
+func TestEachReleasedFieldIsParsedOrNamesItsReplacement(t *testing.T) {
 	t.Parallel()
 	var removed []string
 	for _, line := range readRelease01List(t, "fields.txt") {
@@ -284,7 +284,7 @@ func TestEachReleasedFieldIsReadOrNamesItsSuccessor(t *testing.T) {
 	}
 }
 
-func TestOldFieldsAreStoredAsCurrentFields(t *testing.T) {
+func TestDeprecatedFieldsAreConvertedToCurrentFields(t *testing.T) {
 	t.Parallel()
 	const (
 		route    = "kind: Route\nname: r\nhosts: [r.test]\nupstreams: [{url: \"http://r:80\"}]\n"

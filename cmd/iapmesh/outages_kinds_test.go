@@ -26,18 +26,18 @@ const (
 
 var kindsWithoutOutage = map[string]noOutage{
 	"link": {"only the users of one region fail, and the table's meshes cut no single link",
-		"TestCutLinkIsNotBlamedOnTheApplication"},
+		"TestPartitionBetweenRegionsIsReportedAsLinkNotUpstreamFailure"},
 	"clock_step": {"it also comes after a sleep, when all are served: a node cannot tell that from a wrong clock",
 		"TestSingleNodeRecoversFromWrongClock"},
 	"outbox": {"it follows a long outage of the leader, during which no status can show it",
 		"TestFullOutboxRefusesSignInsAndWarns"},
-	"unrecognized":        {"only a newer node reports one", "TestUnrecognizedWarningsAreShownAboutTheirNode"},
+	"unrecognized":        {"only a newer node reports one", "TestUnrecognizedWarningsAreAttributedToReportingNode"},
 	"key_rotation":        {warnsInAdvance, "TestStatusWarnsAboutKeyRotationsAndRestores"},
 	"certificate":         {warnsInAdvance + ", and then certificate_missing follows", "TestAllNodesServeCertificatesObtainedByLeader"},
 	"certificate_expires": {warnsInAdvance, "TestMissingOrExpiringHostCertificateCausesWarning"},
-	"ssh_ca":              {warnsInAdvance + ", and then upstream_login follows", "TestSSHCARotation"},
+	"ssh_ca":              {warnsInAdvance + ", and then upstream_login follows", "TestSSHCARotationSwitchesSignerAfterOverlapPeriod"},
 	"disk":                {warnsInAdvance + ", and then audit follows", "TestNearlyFullDiskWarnsUntilSpaceIsFreed"},
-	"restart":             {warnsInAdvance + ", and then node_down follows", "TestCertificateRenewedWithoutItsKeyCausesWarning"},
+	"restart":             {warnsInAdvance + ", and then node_down follows", "TestMismatchedTLSCertificateAndKeyFilesCauseWarning"},
 	"join_key":            {"users are served; only new machines cannot join", "TestStatusWarnsBeforeKeyOrOwnerProfileExpires"},
 	"owner_profile":       {delaysOnlyChanges, "TestStatusWarnsBeforeKeyOrOwnerProfileExpires"},
 	"node_silent":         {"node_down names the outage; this comes before the node is gone", "TestSilentNodeWarningCountsDownToRemoval"},
@@ -45,7 +45,7 @@ var kindsWithoutOutage = map[string]noOutage{
 	"node_role":           {risksOnlyAuditRecords, "TestAddNodeRoleAllowsOnlyAggregator"},
 	"engine":              {delaysOnlyChanges, "TestMeshMovesToEtcdAndBack"},
 	"etcd":                {delaysOnlyChanges, "TestAddOutagesWarnsAboutDownNodesAndRegions"},
-	"no_leader":           {delaysOnlyChanges, "TestStatusOverGRPCFollowsFailover"},
+	"no_leader":           {delaysOnlyChanges, "TestStatusRPCReportsLeaderAndLiveNodesDuringFailover"},
 	"node_unreached":      {delaysOnlyChanges, "TestAddOutagesWarnsAboutDownNodesAndRegions"},
 	"audit_copies":        {risksOnlyAuditRecords, "TestAuditRecordsSurviveLossOfAggregatorDisk"},
 	"audit_export":        {risksOnlyAuditRecords, "TestNewAggregatorWarnsUntilItExportsItsRecords"},
@@ -54,7 +54,7 @@ var kindsWithoutOutage = map[string]noOutage{
 	"returned_nodes":      {reportsOnlyAnAction, "TestManyReturningExpiredNodesRaiseWarning"},
 	"owner_recovered":     {reportsOnlyAnAction, "TestOnlyControlNodeCanRecoverOwner"},
 	"self_approval":       {reportsOnlyAnAction, "TestAccessRequestsAreLimitedAndSelfApprovalWarns"},
-	"webhook":             {"users are served; approvers find requests in the portal", "TestFailingWebhookWarnsUntilItWorks"},
+	"webhook":             {"users are served; approvers find requests in the portal", "TestFailingWebhookRaisesWarningUntilItRecovers"},
 	"lost_commits":        {admitsTooManyUsers, "TestBlockFromLostCommitsIsRestoredFromSurvivingNode"},
 	"node_behind":         {admitsTooManyUsers, "TestStuckNodeDelaysCARotationForTwoMinutes"},
 	"restoration_refused": {admitsTooManyUsers, "TestRestoreIntoUsedEpochSuggestsNextEpoch"},
@@ -62,7 +62,7 @@ var kindsWithoutOutage = map[string]noOutage{
 	"user_ids":            {admitsTooManyUsers, "TestUserIDWarningLastsUntilResolved"},
 }
 
-func TestEveryWarningKindHasOutageOrExemption(t *testing.T) {
+func TestEveryWarningKindHasOutageTestOrExemption(t *testing.T) {
 	t.Parallel()
 	inTable := map[string]bool{}
 	for _, row := range outages() {

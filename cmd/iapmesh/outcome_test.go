@@ -195,7 +195,7 @@ func (s *scriptedLeader) files() (names []string) {
 	return names
 }
 
-func TestNewKeyIsDiscardedOnlyAfterKnownFailure(t *testing.T) {
+func TestNewKeyIsDiscardedOnlyIfRequestDefinitelyFailed(t *testing.T) {
 	t.Parallel()
 	unavailable := fault.New(fault.Unavailable, "not now")
 
@@ -238,7 +238,7 @@ func TestNewKeyIsDiscardedOnlyAfterKnownFailure(t *testing.T) {
 	}
 }
 
-func TestRerunCompletesInterruptedProfile(t *testing.T) {
+func TestRerunCompletesInterruptedProfileCreation(t *testing.T) {
 	t.Parallel()
 	const command = "issue admin bob --profile-out DIR/bob.json"
 	leader := startScriptedLeader(t, refusedAttempt(), scriptedAttempt{applies: true, interrupts: true},

@@ -7,8 +7,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-// TestRateScripts needs its own mesh, because its script rate limits a route that other scripts use.
-func TestRateScripts(t *testing.T) {
+// TestConnectIsSubjectToRouteRateLimit needs its own mesh, because its script rate limits a route that other scripts use.
+func TestConnectIsSubjectToRouteRateLimit(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 

@@ -15,7 +15,7 @@ var requestOnPage = regexp.MustCompile(`<span class="copy"><code>([0-9a-f]{32})<
 
 // A user sends a screenshot of an error page. The request ID on it must tell the administrator who was
 // refused, where and why.
-func TestRequestIDOnErrorPageLeadsToReason(t *testing.T) {
+func TestRequestIDOnErrorPageFindsAuditRecordWithReason(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 

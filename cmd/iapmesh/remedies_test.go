@@ -15,7 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-func TestAdvisedSetSecretCommandIsValid(t *testing.T) {
+func TestSuggestedSetSecretCommandIsValid(t *testing.T) {
 	t.Parallel()
 	for _, where := range [][2]string{{}, {"eu-west"}, {"plant", "plant-*,tag:env=prod"}} {
 		advice := phrase.SetSecret("token" + keyring.RegionFlags(where[0], where[1]))

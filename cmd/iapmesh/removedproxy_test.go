@@ -11,7 +11,7 @@ import (
 )
 
 // The proxy is alone in its region, so gossip cannot see it. It reaches another proxy, but no control node.
-func TestPrintedCommandsReachRemovedProxy(t *testing.T) {
+func TestSuggestedCommandsReachRemovedProxy(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 

@@ -15,7 +15,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestRevokeUserByEmail(t *testing.T) {
+func TestRevokeUserByEmailEndsTheirSession(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -30,7 +30,7 @@ func TestRevokeUserByEmail(t *testing.T) {
 		"ana@example.com")
 }
 
-func TestRevokeConsoleOnlyAdminByEmail(t *testing.T) {
+func TestRevokeByEmailEndsSessionOfConsoleOnlyAdmin(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -83,7 +83,7 @@ func TestRevokedSessionsStayEndedAfterRevocationIsDeleted(t *testing.T) {
 	eu.EventuallyServes(eu.SignIn(ana))
 }
 
-func TestRevokeUserByEmailWithoutLeader(t *testing.T) {
+func TestRevokeUserByEmailWorksWithoutLeader(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -112,7 +112,7 @@ func TestRevokeUserByEmailWithoutLeader(t *testing.T) {
 	mesh.In("eu-west").EventuallyRefuses(session)
 }
 
-func TestKeyNameIsRevokedWithoutLeader(t *testing.T) {
+func TestRevokeKeyByNameWorksWithoutLeader(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 

@@ -188,7 +188,7 @@ func TestRevokeDeviceEndsOnlyItsSessions(t *testing.T) {
 	l.expectOutput(0, "deleted the revocation of user", "", "delete", "revocation", "user:laptops/x")
 }
 
-func TestRevokeDeviceByPrintedSerial(t *testing.T) {
+func TestRevokeDeviceAcceptsCommonSerialNumberFormats(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -221,7 +221,7 @@ func TestRevokeDeviceByPrintedSerial(t *testing.T) {
 	l.wantEnded(lost, other)
 }
 
-func TestRevokeDeviceWithoutLeader(t *testing.T) {
+func TestRevokeDeviceWorksWithoutLeader(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 

@@ -10,7 +10,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// TestFeatureGate in e2e covers the other commands, against a real mesh of a newer release.
+// TestNewFeatureIsRefusedWhileAnyNodeRunsOlderRelease in e2e covers the other commands, against a real mesh of a newer release.
 func TestApplyReplacesUnreadableResourceOnlyToRepairMesh(t *testing.T) {
 	t.Parallel()
 	stored := &iapmeshv1.GetResourcesResponse{Resources: []*iapmeshv1.Resource{
@@ -66,7 +66,7 @@ func TestPruneAppliedKeepsUnreadableResource(t *testing.T) {
 		"apply", "-f", "-", "--prune-applied", "--yes")
 }
 
-func TestApplyDoesNotPinUnreadableVersion(t *testing.T) {
+func TestApplyFailsIfUnreadableResourceIsCreatedConcurrently(t *testing.T) {
 	t.Parallel()
 	var wasRead atomic.Bool
 	profile := startFakeMesh(t, func(_ any, s grpc.ServerStream) error {

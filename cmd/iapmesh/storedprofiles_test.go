@@ -58,7 +58,7 @@ func TestRevocationsListRemainingProfiles(t *testing.T) {
 	}
 }
 
-func TestSearchAndProfileNotesDuringOutages(t *testing.T) {
+func TestSearchAndRevokeWarnOfIncompleteResultsDuringOutage(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 

@@ -82,7 +82,7 @@ func (c *commandLine) onTerminal(args ...string) string {
 	return shown.String()
 }
 
-func TestQueryAuditOnTerminal(t *testing.T) {
+func TestQueryAuditPrintsReadableTableOnTerminal(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -145,7 +145,7 @@ func TestQueryAuditOnTerminal(t *testing.T) {
 	})
 }
 
-func TestRevokeKeyOnTerminalStatesCascadeOnce(t *testing.T) {
+func TestRevokeKeyPrintsCascadeModeOnceOnTerminal(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 

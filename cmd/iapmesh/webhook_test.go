@@ -15,7 +15,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestFailingWebhookWarnsUntilItWorks(t *testing.T) {
+func TestFailingWebhookRaisesWarningUntilItRecovers(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 

@@ -8,7 +8,7 @@ import (
 )
 
 // If the plan failed, Terraform could never replace the invalid certificate that an earlier apply stored.
-func TestRefusalOfStoredCertificateDoesNotFailThePlan(t *testing.T) {
+func TestInvalidStoredCertificateDoesNotFailPlan(t *testing.T) {
 	t.Parallel()
 	preview, refusal := configPreview{p: &previewer{}}, fault.New(fault.Invalid, "refused")
 

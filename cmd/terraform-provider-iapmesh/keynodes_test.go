@@ -10,7 +10,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestStaleNodesText(t *testing.T) {
+func TestWarningListsJoinedNodesOutsideKeysNewScope(t *testing.T) {
 	t.Parallel()
 	key := &iapmeshv1.ProvisioningKey{SourceCidrs: []string{"10.1.0.0/16"}}
 	nodes := []joinedNode{

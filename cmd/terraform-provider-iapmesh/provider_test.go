@@ -87,7 +87,7 @@ func TestConfigureReportsExpiringOrExpiredProfile(t *testing.T) {
 	}
 }
 
-func TestProfileContentsAreRefusedWithoutBeingShown(t *testing.T) {
+func TestProfileContentsPassedAsPathAreRejectedAndNotPrinted(t *testing.T) {
 	const key = "MC4CAQAwBQYDK2VwBCIEIHk7u3mZq0Rb1xTnE9vWd"
 	const truncated = `{"name": "ana", "key": "-----BEGIN PRIVATE KEY-----\n` + key
 	t.Setenv(profileJSON, "")

@@ -80,7 +80,7 @@ func documentsWithRenamedKind(renamed string) []resource.Document {
 	return parse(text)
 }
 
-func TestReferencesFollowARename(t *testing.T) {
+func TestRenamingResourceUpdatesReferencesToIt(t *testing.T) {
 	t.Parallel()
 	for _, kind := range resource.Kinds() {
 		unreferenced := slices.Contains([]string{"Policy", "Settings"}, kind)

@@ -17,7 +17,7 @@ func storedOf(text string, owners map[string]string) *stored {
 	return s
 }
 
-func TestRewrittenForbidOmitsDeletedResources(t *testing.T) {
+func TestRestoredForbidPolicyDropsReferencesToDeletedResources(t *testing.T) {
 	t.Parallel()
 	const (
 		all    = "(principal, action, resource) "

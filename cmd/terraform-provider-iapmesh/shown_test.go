@@ -43,7 +43,7 @@ func TestShownWarningsAreNotRepeatedWithinCommand(t *testing.T) {
 	}
 }
 
-func TestProcessStartIsStableAndDiffersBetweenProcesses(t *testing.T) {
+func TestProcessStartTimeIsStableAndDiffersBetweenProcesses(t *testing.T) {
 	t.Parallel()
 	own, first := processStart(os.Getpid()), processStart(1)
 	if own == "" || own == first || own != processStart(os.Getpid()) {

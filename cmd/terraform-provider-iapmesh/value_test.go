@@ -79,7 +79,7 @@ func TestStringsSurviveJSONToYAMLRoundTrip(t *testing.T) {
 const route = `{"name": "r", "hosts": ["a.test"], "upstreams": [{"url": "http://a", "weight": 2}], "timeout": "1h0m0s",
 	"assertion": {"headers": ["X"]}, "allow": [{"anyone": true, "mfa": "1h0m0s"}], "tags": {"a": "b"}}`
 
-func TestPlanIgnoresEquivalentSpellings(t *testing.T) {
+func TestPlanShowsNoDiffForEquivalentValues(t *testing.T) {
 	t.Parallel()
 	written := strings.ReplaceAll(route, "1h0m0s", "60m")
 	for name, tc := range map[string]struct {
@@ -115,7 +115,7 @@ func TestPlanIgnoresEquivalentSpellings(t *testing.T) {
 	}
 }
 
-func TestReadKeepsSpellingOfPriorState(t *testing.T) {
+func TestRefreshKeepsFormattingOfEquivalentPriorValue(t *testing.T) {
 	t.Parallel()
 	state := strings.Replace(strings.ReplaceAll(route, "1h0m0s", "60m"), "{", `{"api": false, "deny": [], `, 1)
 	for name, tc := range map[string]struct{ read, want string }{
@@ -148,7 +148,7 @@ func TestReadKeepsSpellingOfPriorState(t *testing.T) {
 	}
 }
 
-func TestValueOfNamesUnknownFieldFromNewerMesh(t *testing.T) {
+func TestValueConversionErrorNamesUnknownFieldFromNewerMesh(t *testing.T) {
 	t.Parallel()
 	_, err := valueOf(schemaOf("Zone").Type().TerraformType(t.Context()), map[string]any{"kind": "Zone", "shape": "x"})
 	if err == nil || !strings.Contains(err.Error(), `"shape"`) {
@@ -185,7 +185,7 @@ func TestRateAttributeIsStringWithUnit(t *testing.T) {
 	}
 }
 
-func TestStepUpAndDeviceAttributesReachDocument(t *testing.T) {
+func TestStepUpAndDeviceAttributesAreWrittenToResourceDocument(t *testing.T) {
 	t.Parallel()
 	for kind, tc := range map[string]struct{ text, want string }{
 		"Route": {strings.Replace(route, `"anyone": true`, `"anyone": true, "acr": ["phr"], "devices": ["laptops"]`, 1),

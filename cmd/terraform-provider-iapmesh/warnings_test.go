@@ -28,7 +28,7 @@ func TestAccessWideningFindingsAreClassifiedByCode(t *testing.T) {
 	}
 }
 
-func TestSideEffectsHaveTheirOwnHeading(t *testing.T) {
+func TestSideEffectWarningsAppearUnderSeparateHeading(t *testing.T) {
 	t.Parallel()
 	ref := resource.Ref{Kind: "Route", Name: "wiki"}
 	for _, code := range []string{diag.FindingRevert, diag.FindingAdminRole, diag.FindingKeyStranded,

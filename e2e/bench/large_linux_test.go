@@ -8,9 +8,9 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// TestLargeMesh is the short form of TestLargeMeshCosts. It checks bytes, commit counts and results, but no
+// TestLargeMeshStaysWithinTrafficAndCommitBudgets is the short form of TestLargeMeshCosts. It checks bytes, commit counts and results, but no
 // timings.
-func TestLargeMesh(t *testing.T) {
+func TestLargeMeshStaysWithinTrafficAndCommitBudgets(t *testing.T) {
 	if !harness.InOwnNetwork(t) {
 		return
 	}

@@ -217,7 +217,7 @@ func countConnections(sites map[netip.Addr]bool) (c connections, err error) {
 	return c, nil
 }
 
-// hasFewConnectionsToSites is the short form of TestLargeMeshSites that TestLargeMesh runs.
+// hasFewConnectionsToSites is the short form of TestLargeMeshSites that TestLargeMeshStaysWithinTrafficAndCommitBudgets runs.
 func (m *largeMesh) hasFewConnectionsToSites() {
 	m.T.Helper()
 	const sites = 4

@@ -52,7 +52,7 @@ func printCachedToken(t testing.TB, program, config, godebug string) (cpu time.D
 }
 
 // Every ssh and kubectl command runs the CLI, and so waits for the initialization of all packages.
-func TestCLIStartupBudget(t *testing.T) {
+func TestCLIPackageInitializationStaysWithinAllocationBudget(t *testing.T) {
 	t.Parallel()
 	const maxBytes, maxAllocations = 900_000, 1800
 	_, trace := printCachedToken(t, harness.Binary(t), cachedLogin(t), "inittrace=1,gctrace=1")

@@ -68,9 +68,9 @@ func pageExample(t *testing.T, name, after, language string) string {
 	return block
 }
 
-// TestChart installs the Helm chart against a real API server, without running pods. TestReleaseChartRuns
+// TestHelmChartInstallsAndUpgradesOnRealAPIServer installs the Helm chart against a real API server, without running pods. TestReleaseChartRunsAndUpgradesWithoutFailedRequests
 // runs the pods.
-func TestChart(t *testing.T) {
+func TestHelmChartInstallsAndUpgradesOnRealAPIServer(t *testing.T) {
 	cluster := harness.StartKubeAPI(t)
 	run := func(name string, test func(*harness.KubeCluster)) {
 		t.Run(name, func(t *testing.T) {

@@ -13,9 +13,9 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev/ca"
 )
 
-// TestReleaseChartRuns runs the commands of the chart's README on a real Kubernetes cluster. Once the first
+// TestReleaseChartRunsAndUpgradesWithoutFailedRequests runs the commands of the chart's README on a real Kubernetes cluster. Once the first
 // route exists, no request may fail.
-func TestReleaseChartRuns(t *testing.T) {
+func TestReleaseChartRunsAndUpgradesWithoutFailedRequests(t *testing.T) {
 	t.Parallel()
 	k := harness.StartKubernetes(t)
 	authority := createsCertificateSecret(k)
@@ -88,9 +88,9 @@ func TestReleaseChartRuns(t *testing.T) {
 	}
 }
 
-// TestReleaseChartReachesItsCluster has kubectl reach the cluster through a proxy pod, which authenticates
+// TestReleaseChartReachesItsClusterAPIServerThroughProxyPod has kubectl reach the cluster through a proxy pod, which authenticates
 // with its own service account token.
-func TestReleaseChartReachesItsCluster(t *testing.T) {
+func TestReleaseChartReachesItsClusterAPIServerThroughProxyPod(t *testing.T) {
 	t.Parallel()
 	k := harness.StartKubernetes(t)
 	authority := createsCertificateSecret(k)
@@ -115,9 +115,9 @@ func TestReleaseChartReachesItsCluster(t *testing.T) {
 		"auth whoami -o jsonpath={.status.userInfo.username} | grep -x iapmesh:service/ci")
 }
 
-// TestReleaseKubernetesModule creates a mesh with Terraform. After a destroy, the next apply must start the
+// TestReleaseKubernetesModuleRestartsSameMeshAfterDestroy creates a mesh with Terraform. After a destroy, the next apply must start the
 // same mesh again.
-func TestReleaseKubernetesModule(t *testing.T) {
+func TestReleaseKubernetesModuleRestartsSameMeshAfterDestroy(t *testing.T) {
 	t.Parallel()
 	k := harness.StartKubernetes(t)
 	createsCertificateSecret(k)

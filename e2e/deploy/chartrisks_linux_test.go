@@ -29,7 +29,7 @@ claim() {
 
 const chartUpgrade = "helm upgrade mesh -f values.yaml " + chart
 
-// Like TestChart, this test needs only an API server, but it takes too long for make e2e.
+// Like TestHelmChartInstallsAndUpgradesOnRealAPIServer, this test needs only an API server, but it takes too long for make e2e.
 func TestReleaseChartAppliesValuesAndRefusesRiskyUpgrades(t *testing.T) {
 	t.Parallel()
 	harness.NeedsReleaseTools(t)

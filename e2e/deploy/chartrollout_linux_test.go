@@ -98,8 +98,8 @@ const (
 	waitForRollout = " --wait --timeout 10m"
 )
 
-// TestReleaseChartRolloutFromPreviousRelease upgrades the chart and then the image of a running mesh.
-func TestReleaseChartRolloutFromPreviousRelease(t *testing.T) {
+// TestReleaseChartRolloutFromPreviousReleaseUpgradesRunningMesh upgrades the chart and then the image of a running mesh.
+func TestReleaseChartRolloutFromPreviousReleaseUpgradesRunningMesh(t *testing.T) {
 	t.Parallel()
 	k := startRolloutCluster(t)
 	images, err := filepath.Glob(filepath.Join(os.Getenv("IAPMESH_PREVIOUS"), "*.oci.tar"))

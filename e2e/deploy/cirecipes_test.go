@@ -129,9 +129,9 @@ func (r *ciRunner) run(job ciJob, commit string, status int, want ...string) str
 	return runner.shell(job.script, status, want...)
 }
 
-// TestCIRecipes runs the scripts in docs/ci.md as two repositories that manage one mesh. It does not evaluate
+// TestDocumentedCIScriptsManageMeshFromTwoRepositories runs the scripts in docs/ci.md as two repositories that manage one mesh. It does not evaluate
 // the conditions under which a platform starts a job.
-func TestCIRecipes(t *testing.T) {
+func TestDocumentedCIScriptsManageMeshFromTwoRepositories(t *testing.T) {
 	t.Parallel()
 	for _, name := range []string{"git", "curl", "jq"} {
 		if _, err := exec.LookPath(name); err != nil {
@@ -216,7 +216,7 @@ func TestCIRecipes(t *testing.T) {
 	r.followTeamsGuide(head)
 }
 
-func TestCIFlagsRefuseOlderLeader(t *testing.T) {
+func TestCIFlagsFailIfLeaderIsTooOldToSupportThem(t *testing.T) {
 	t.Parallel()
 	m, _ := harness.StartControlNode(t, harness.Release05(t))
 	file := m.Write("mesh.yaml", "{kind: Zone, name: new}")

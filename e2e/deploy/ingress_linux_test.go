@@ -14,8 +14,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 )
 
-// TestIngressController runs the controller against a real API server and mesh, under the chart's RBAC rules.
-func TestIngressController(t *testing.T) {
+// TestIngressControllerSyncsRoutesFromRealAPIServer runs the controller against a real API server and mesh, under the chart's RBAC rules.
+func TestIngressControllerSyncsRoutesFromRealAPIServer(t *testing.T) {
 	t.Parallel()
 
 	// Each scenario is a team. They share one controller, and leave their invalid Ingresses behind, so they also

@@ -10,7 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 )
 
-// These scenarios of TestIngressController cover migrating existing Ingresses, identity providers and
+// These scenarios of TestIngressControllerSyncsRoutesFromRealAPIServer cover migrating existing Ingresses, identity providers and
 // clusters to a mesh.
 
 func foreignAnnotationsDoNotBlockIngresses(f ingressFixture) {

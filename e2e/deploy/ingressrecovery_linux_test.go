@@ -20,7 +20,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// These scenarios of TestIngressController count writes or disrupt shared processes, so they run one at a time.
+// These scenarios of TestIngressControllerSyncsRoutesFromRealAPIServer count writes or disrupt shared processes, so they run one at a time.
 
 func routesChangeInOneCommit(f ingressFixture) {
 	f.publish(testIngress{name: "app", paths: []string{"/kept", "/removed"}})
@@ -198,8 +198,8 @@ func (f ingressFixture) shortenSessions(life time.Duration) string {
 	return relay.Listener.Addr().String()
 }
 
-// TestReleaseIngressControllerTimers covers what takes real time: session renewal and the periodic sync.
-func TestReleaseIngressControllerTimers(t *testing.T) {
+// TestReleaseIngressControllerTimersRenewSessionAndResync covers what takes real time: session renewal and the periodic sync.
+func TestReleaseIngressControllerTimersRenewSessionAndResync(t *testing.T) {
 	harness.NeedsReleaseTools(t)
 	t.Parallel()
 	f := startIngressFixture(t, []string{"shop"}, "web")

@@ -142,9 +142,9 @@ func withOwnUpstreams(t testing.TB, example string) string {
 		func(string) string { return "://" + harness.FreeAddress(t) })
 }
 
-// TestTerraformProvider applies all examples in the provider's documentation together, and then takes them
+// TestTerraformProviderManagesExamplesThroughMeshLifecycle applies all examples in the provider's documentation together, and then takes them
 // through the lifecycle of a mesh: concurrent edits, imports, invalid changes and destruction.
-func TestTerraformProvider(t *testing.T) {
+func TestTerraformProviderManagesExamplesThroughMeshLifecycle(t *testing.T) {
 	t.Parallel()
 	m := harness.StartMesh(t)
 	tf := newTerraform(t, m.Env)

@@ -187,12 +187,12 @@ func TestTerraformConfigWarnsOfRenamesOnlyIfAccessChanges(t *testing.T) {
 	tf.saysNothingOf("apply -auto-approve", "has a forbid", "This change")
 }
 
-func TestTerraformConfigWithUnknownValues(t *testing.T) {
+func TestTerraformConfigPlansAndAppliesWithUnknownValues(t *testing.T) {
 	t.Parallel()
 	configWithUnknownValues(newConfigMesh(t, harness.Binary(t)))
 }
 
-func TestReleaseConfigWithUnknownValuesInOpenTofu(t *testing.T) {
+func TestReleaseConfigWithUnknownValuesInOpenTofuPlansAndApplies(t *testing.T) {
 	t.Parallel()
 	harness.NeedsReleaseTools(t, "terraform")
 	m := newConfigMesh(t, harness.Binary(t))
@@ -255,7 +255,7 @@ func configWithUnknownValues(m listMesh) {
 	m.requireResources()
 }
 
-func TestTerraformConfigUsesOtherResourcesOfThePlan(t *testing.T) {
+func TestTerraformConfigCanReferenceOtherResourcesInSamePlan(t *testing.T) {
 	t.Parallel()
 	m := newConfigMesh(t, harness.Binary(t))
 	api := `{ kind = "Route", name = "api", hosts = ["api.example.com"], zone = "apps", upstreams = [{ url = "http://` +
@@ -271,7 +271,7 @@ func TestTerraformConfigUsesOtherResourcesOfThePlan(t *testing.T) {
 	m.tf.warnsOnlyOfAccess("destroy -auto-approve", "4 destroyed")
 }
 
-func TestTerraformConfigAsZoneEditor(t *testing.T) {
+func TestTerraformConfigLimitsZoneEditorToHostsOfItsZone(t *testing.T) {
 	t.Parallel()
 	m, console := startConsoleNode(t)
 	m.Write("console-ca.pem", string(m.CA.CertPEM()))
@@ -302,8 +302,8 @@ func TestTerraformConfigAsZoneEditor(t *testing.T) {
 	harness.Says(&m.CommandLine, true, `no route "blog.a"`, "get", "route", "blog.a")
 }
 
-// TestTerraformConfigExamples applies the examples in the provider's manual.
-func TestTerraformConfigExamples(t *testing.T) {
+// TestTerraformConfigExamplesInManualApply applies the examples in the provider's manual.
+func TestTerraformConfigExamplesInManualApply(t *testing.T) {
 	t.Parallel()
 	if !harness.InOwnNetwork(t) { // the examples name real hosts, which the leader would contact
 		return

@@ -174,9 +174,9 @@ func TestTerraformConfigRecoversFromInterruptions(t *testing.T) {
 	m.requireResources("service/b")
 }
 
-// TestReleaseConfigTracksUnconfirmedCreate freezes the leader after it has committed a creation, and waits
+// TestReleaseConfigTracksUnconfirmedCreateAfterLeaderFreezes freezes the leader after it has committed a creation, and waits
 // until the provider gives up. The next apply must still own the created resources.
-func TestReleaseConfigTracksUnconfirmedCreate(t *testing.T) {
+func TestReleaseConfigTracksUnconfirmedCreateAfterLeaderFreezes(t *testing.T) {
 	t.Parallel()
 	harness.NeedsReleaseTools(t, "terraform")
 	m := newConfigMesh(t, harness.Binary(t))
@@ -239,10 +239,10 @@ func (m listMesh) profileThroughRelay(cut func() bool) string {
 	return m.Write("relayed.json", string(must.Get(json.Marshal(p))))
 }
 
-// TestTerraformMigratesToConfig follows the manual's migration from individual Terraform resources to
+// TestTerraformMigratesIndividualResourcesToConfigResource follows the manual's migration from individual Terraform resources to
 // iapmesh_config, while requests arrive. The migration starts from a state written with release 0.6, which
 // has no iapmesh_config.
-func TestTerraformMigratesToConfig(t *testing.T) {
+func TestTerraformMigratesIndividualResourcesToConfigResource(t *testing.T) {
 	t.Parallel()
 	released := harness.Release06(t)
 	for name, programs := range map[string]struct{ mesh, provider string }{

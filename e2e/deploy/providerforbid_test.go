@@ -14,10 +14,10 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 )
 
-// TestTerraformNeverOpensAForbiddenPath requests a forbidden path continuously while the manual's MFA
+// TestTerraformNeverExposesForbiddenPathDuringApply requests a forbidden path continuously while the manual's MFA
 // example is created, changed and destroyed. The example's route uses the host of the echo application,
 // where Ana has signed in without MFA.
-func TestTerraformNeverOpensAForbiddenPath(t *testing.T) {
+func TestTerraformNeverExposesForbiddenPathDuringApply(t *testing.T) {
 	t.Parallel()
 	g := newGuardedPaths(t, harness.StartMesh(t))
 	tf, ana, region := g.tf, g.Person("ana"), g.In("eu-west")
@@ -144,7 +144,7 @@ func TestTerraformWarnsOfDeletedForbidOnlyIfRouteRemains(t *testing.T) {
 	tf.run("plan", "Access may be wider without Policy/a")
 }
 
-func TestTerraformPlansForEachKeyChange(t *testing.T) {
+func TestTerraformPlanAllowsChangingForEachKeyOfRoute(t *testing.T) {
 	t.Parallel()
 	tf := newListMesh(t, harness.Binary(t)).tf.withFastStartup()
 	write := func(keys string) {

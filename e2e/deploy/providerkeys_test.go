@@ -87,10 +87,10 @@ import {
 }
 `
 
-// TestTerraformProvisioningKeys covers the lifecycle of provisioning keys: nodes join with them, and they
+// TestTerraformIssuesRotatesAndRevokesProvisioningKeys covers the lifecycle of provisioning keys: nodes join with them, and they
 // are used up, expire, and are rotated and revoked. None of these events may cause a change in Terraform's
 // plan, and Terraform must store no secret.
-func TestTerraformProvisioningKeys(t *testing.T) {
+func TestTerraformIssuesRotatesAndRevokesProvisioningKeys(t *testing.T) {
 	t.Parallel()
 	m := harness.StartMesh(t)
 	const shop = "s3cret of the shop"
@@ -242,19 +242,19 @@ func (tf *terraform) checkNoSecretsLeaked(command, out string) {
 	}
 }
 
-// TestTerraformExamplesAreRun fails if the provider has an example file that no test runs.
-func TestTerraformExamplesAreRun(t *testing.T) {
+// TestEveryTerraformProviderExampleHasTest fails if the provider has an example file that no test runs.
+func TestEveryTerraformProviderExampleHasTest(t *testing.T) {
 	t.Parallel()
 	run := []string{
-		"resource.tf", "import-by-string-id.tf", // TestTerraformProvider
-		"data-source.tf", "ephemeral-resource.tf", "resource-variable.tf", "resource-rotated.tf", "import.sh", // TestTerraformProvisioningKeys
+		"resource.tf", "import-by-string-id.tf", // TestTerraformProviderManagesExamplesThroughMeshLifecycle
+		"data-source.tf", "ephemeral-resource.tf", "resource-variable.tf", "resource-rotated.tf", "import.sh", // TestTerraformIssuesRotatesAndRevokesProvisioningKeys
 		"resource-token.tf",    // TestTerraformManagesTokenBoundKey
-		"resource-mfa.tf",      // TestTerraformNeverOpensAForbiddenPath
-		"resource-editors.tf",  // TestTerraformWithCILogin
+		"resource-mfa.tf",      // TestTerraformNeverExposesForbiddenPathDuringApply
+		"resource-editors.tf",  // TestTerraformPlansAndAppliesInCIWithoutStoredSecret
 		"resource-stored.tf",   // TestReleaseRunsInAWS
-		"data-source-route.tf", // TestTerraformProvider
-		"resource-objects.tf",  // TestTerraformConfigExamples
-		"resource-files.tf",    // TestTerraformConfigExamples
+		"data-source-route.tf", // TestTerraformProviderManagesExamplesThroughMeshLifecycle
+		"resource-objects.tf",  // TestTerraformConfigExamplesInManualApply
+		"resource-files.tf",    // TestTerraformConfigExamplesInManualApply
 	}
 
 	examples, err := filepath.Glob(filepath.Join(providerDir, "examples", "*", "*", "*"))

@@ -192,7 +192,7 @@ func (m listMesh) hasSecretsAndKeys(apps ...string) {
 	}
 }
 
-func TestTerraformAppliesEditsToCountList(t *testing.T) {
+func TestTerraformAppliesEditsToResourcesDeclaredWithCount(t *testing.T) {
 	t.Parallel()
 	m, blocks := newListMesh(t, harness.Binary(t)), routesWithPolicies()
 	m.tf = m.tf.withFastStartup()

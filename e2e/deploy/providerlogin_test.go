@@ -40,9 +40,9 @@ resource "iapmesh_service" "reports" {
 }
 `
 
-// TestTerraformWithCILogin runs a pipeline that stores no secret: a pull request plans, and main applies.
+// TestTerraformPlansAndAppliesInCIWithoutStoredSecret runs a pipeline that stores no secret: a pull request plans, and main applies.
 // Two teams then manage their own routes as editors.
-func TestTerraformWithCILogin(t *testing.T) {
+func TestTerraformPlansAndAppliesInCIWithoutStoredSecret(t *testing.T) {
 	t.Parallel()
 	job := harness.NewCommandLine(t, t.TempDir(), t.TempDir())
 	job.Profile = filepath.Join(job.Dir, "ci.json")

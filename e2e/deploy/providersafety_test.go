@@ -211,7 +211,7 @@ func TestTerraformWarnsOfAZeroDuration(t *testing.T) {
 	tf.run("validate", "TemporaryGroup/root: approver_mfa: 0s is the same as leaving the field out")
 }
 
-func TestTerraformAddressChangeKeepsResources(t *testing.T) {
+func TestTerraformResourceAddressChangeKeepsMeshResources(t *testing.T) {
 	t.Parallel()
 	g := newGuardedPaths(t, harness.StartMesh(t))
 	tf := g.tf
@@ -272,7 +272,7 @@ func releasedStateRespectsNewOwner(t *testing.T, program string) {
 	g.hasParts(1)
 }
 
-func TestTerraformAddressChangeKeepsRoutesWithReleasedLeader(t *testing.T) {
+func TestTerraformAddressChangeKeepsRoutesWithOlderLeader(t *testing.T) {
 	t.Parallel()
 	g := newGuardedPaths(t, harness.StartMeshOf(t, harness.Released(t)))
 
@@ -302,7 +302,7 @@ func TestTerraformWarnsThatV04LeaderCannotRecordOwners(t *testing.T) {
 	})
 }
 
-func TestTerraformPlanShowsTheDryRun(t *testing.T) {
+func TestTerraformPlanShowsLeaderDryRunResults(t *testing.T) {
 	t.Parallel()
 	g := newGuardedPaths(t, harness.StartMesh(t))
 	tf := g.tf

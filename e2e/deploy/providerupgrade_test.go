@@ -43,9 +43,9 @@ func withReleases(t *testing.T, test func(t *testing.T, program string)) {
 	}
 }
 
-// TestTerraformReleasedStatePlansNoChanges applies the examples of a release with that release's provider.
+// TestTerraformPlansNoChangesForStateOfEarlierRelease applies the examples of a release with that release's provider.
 // Afterwards, neither that provider nor the current one may plan any change.
-func TestTerraformReleasedStatePlansNoChanges(t *testing.T) {
+func TestTerraformPlansNoChangesForStateOfEarlierRelease(t *testing.T) {
 	t.Parallel()
 	withReleases(t, releasedStateHasEmptyPlan)
 }

@@ -25,9 +25,9 @@ stop_delay: 2s # with 0s, a request on a connection that was just opened can be 
 tls: {certificates: [{cert_file: /etc/iapmesh/app.pem, key_file: /etc/iapmesh/app-key.pem}]}
 `
 
-// TestRelease installs the package that `make release` built in a Debian container with systemd. It runs a
+// TestReleasePackageInstallsUpgradesAndUninstalls installs the package that `make release` built in a Debian container with systemd. It runs a
 // node, upgrades the package, and removes it.
-func TestRelease(t *testing.T) {
+func TestReleasePackageInstallsUpgradesAndUninstalls(t *testing.T) {
 	dist := os.Getenv("IAPMESH_RELEASE")
 	if dist == "" {
 		t.Skip("make e2e-release runs this test")

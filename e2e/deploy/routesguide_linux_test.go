@@ -33,9 +33,9 @@ const (
 	guidePassword = "ana's password"
 )
 
-// TestRoutesGuideFollowsTutorial follows docs/routes.md on the tutorial's mesh, which starts without Settings
+// TestRoutesGuideWorksOnTutorialMesh follows docs/routes.md on the tutorial's mesh, which starts without Settings
 // or an identity provider, and then signs in to the application.
-func TestRoutesGuideFollowsTutorial(t *testing.T) {
+func TestRoutesGuideWorksOnTutorialMesh(t *testing.T) {
 	t.Parallel()
 	page := routesGuideForTutorial()
 	m := newModule(t, terraformHost(t))

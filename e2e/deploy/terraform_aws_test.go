@@ -24,10 +24,10 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// TestTerraformModulesForAWS runs the modules' own Terraform tests, which mock AWS but use the real
+// TestAWSModulesPassTerraformTestsAndRenderValidScripts runs the modules' own Terraform tests, which mock AWS but use the real
 // provider's schema. It then validates the start script and the node configuration that each machine would
 // get. TestReleaseRunsInAWS runs those machines.
-func TestTerraformModulesForAWS(t *testing.T) {
+func TestAWSModulesPassTerraformTestsAndRenderValidScripts(t *testing.T) {
 	t.Parallel()
 	for module, machines := range map[string]int{"aws": 3, "mesh": 6} {
 		t.Run(module, func(t *testing.T) {

@@ -206,7 +206,7 @@ func TestTerraformKeepsUserDataOfV06AWSConfigs(t *testing.T) {
 	}
 }
 
-func TestTerraformMergesAWSConfigs(t *testing.T) {
+func TestAWSModuleMergesUserNodeConfigWithItsDefaults(t *testing.T) {
 	t.Parallel()
 	const ownRotate = `{key: proxies, secret_store: {aws_secrets_manager: {region: eu-west-1,
   secret_id: "arn:aws:secretsmanager:eu-west-1:123456789012:secret:proxies-AbCdEf"}}}`

@@ -120,7 +120,7 @@ func awsEdits() []awsEdit {
 		// The mesh port stays open to the other region, which has the same CIDR block.
 		{input: "administrator_cidrs", name: "remove all", module: `administrator_cidrs = []`,
 			closes: `10.100.0.0/16|tcp/8443|eu-west-1 .* 10.1.0.0/16`},
-		// The plan cannot show which prefix list entries are kept, so TestReleaseEditsAWSMesh also applies this
+		// The plan cannot show which prefix list entries are kept, so TestReleaseEditsAWSMeshAfterModuleUpgrade also applies this
 		// edit.
 		{input: "administrator_cidrs", name: "unknown in the plan", changes: prefixList,
 			other: `resource "terraform_data" "vpn" { input = "10.102.0.0/16" }`, closes: "10.100.0.0/16"},
@@ -213,7 +213,7 @@ const fixedAWSNetwork = `locals {
 }`
 
 // TestAWSModuleWarnsOfOrRefusesRiskyEdits checks the warnings and errors of modules/mesh, which need no
-// provider. TestReleaseEditsAWSMesh checks the whole plan for the same edits.
+// provider. TestReleaseEditsAWSMeshAfterModuleUpgrade checks the whole plan for the same edits.
 func TestAWSModuleWarnsOfOrRefusesRiskyEdits(t *testing.T) {
 	t.Parallel()
 	tf := inModule(t, "mesh")

@@ -17,9 +17,9 @@ const noRefresh = "-refresh=false"
 
 const usEast = `module.mesh.module.region["us-east-1"].`
 
-// TestReleaseEditsAWSMesh creates a mesh with release 0.7, upgrades the module, plans every row of
+// TestReleaseEditsAWSMeshAfterModuleUpgrade creates a mesh with release 0.7, upgrades the module, plans every row of
 // awsEdits, and applies a series of edits.
-func TestReleaseEditsAWSMesh(t *testing.T) {
+func TestReleaseEditsAWSMeshAfterModuleUpgrade(t *testing.T) {
 	t.Parallel()
 	a := newMotoAccount(t)
 	must.Do(t, harness.Exec("cp", "testdata/aws-edits.tf", "testdata/aws-edits-network.tf", a.dir))

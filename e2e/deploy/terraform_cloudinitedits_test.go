@@ -69,7 +69,7 @@ func TestTerraformCloudInitExampleReplacesOneMachine(t *testing.T) {
 	tf.run("test", "3 passed")
 }
 
-func TestCloudInitReadmeIgnoresUserDataInEveryCloud(t *testing.T) {
+func TestCloudInitReadmeIgnoresUserDataChangesForEveryCloud(t *testing.T) {
 	t.Parallel()
 	readme := string(must.Get(os.ReadFile(filepath.Join("..", cloudInitModule, "README.md"))))
 

@@ -55,10 +55,10 @@ func cloudFiles() []cloudFile {
 	}}
 }
 
-// TestReleaseCloudFiles runs each cloud's Terraform file together with the example's shared files and the
+// TestReleaseCloudFilesCreateAndEditMeshInEachCloud runs each cloud's Terraform file together with the example's shared files and the
 // real provider. The cloud itself is Moto or a fake API, and no node starts. Each step keeps the edits of
 // the steps before it.
-func TestReleaseCloudFiles(t *testing.T) {
+func TestReleaseCloudFilesCreateAndEditMeshInEachCloud(t *testing.T) {
 	t.Parallel()
 	files := cloudFiles()
 	shipped := must.Get(os.ReadDir("../deploy/terraform/examples/cloud/clouds"))

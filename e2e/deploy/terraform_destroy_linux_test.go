@@ -98,7 +98,7 @@ func TestLocalModuleCleansUpAfterFailedApply(t *testing.T) {
 
 // The module must also destroy a deployment of release 0.5, whose module did not record which files it
 // created.
-func TestLocalModuleDestroysReleasedDeployment(t *testing.T) {
+func TestLocalModuleDestroysDeploymentCreatedByRelease05(t *testing.T) {
 	t.Parallel()
 	const source = "/deploy/terraform/modules/local/."
 	released := harness.Release05(t)

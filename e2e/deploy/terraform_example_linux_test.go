@@ -141,8 +141,8 @@ func TestReleaseRunsCloudExample(t *testing.T) {
 	e.machineAt(siteAddress).run(requireUninstalled)
 }
 
-// TestReleaseRepairsCloudExample starts with an interrupted apply, and then follows the rest of the guide.
-func TestReleaseRepairsCloudExample(t *testing.T) {
+// TestReleaseRepairsCloudExampleAfterInterruptedApply starts with an interrupted apply, and then follows the rest of the guide.
+func TestReleaseRepairsCloudExampleAfterInterruptedApply(t *testing.T) {
 	t.Parallel()
 	e := newCloudExample(t)
 	if e == nil {

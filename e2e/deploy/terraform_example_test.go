@@ -122,8 +122,8 @@ func TestTerraformCloudExampleValidatesVariables(t *testing.T) {
 	}
 }
 
-// TestTerraformCloudExampleChecksEdits checks that an edit is safe, or else that the plan stops or warns.
-func TestTerraformCloudExampleChecksEdits(t *testing.T) {
+// TestTerraformCloudExampleRejectsOrWarnsOfUnsafeEdits checks that an edit is safe, or else that the plan stops or warns.
+func TestTerraformCloudExampleRejectsOrWarnsOfUnsafeEdits(t *testing.T) {
 	t.Parallel()
 	tf := newExampleWithoutMachines(t)
 

@@ -275,9 +275,9 @@ func (d *dataCentre) checkNoLeaks(secrets []string) {
 const requireUninstalled = `[ ! -e /usr/bin/iapmesh ]; [ ! -e /var/lib/iapmesh-terraform ]; [ -z "$(find /etc/iapmesh /var/lib/iapmesh -type f 2>/dev/null)" ]
 	if systemctl is-active iapmesh; then exit 1; fi`
 
-// TestReleaseRunsOnHosts uses deploy/terraform/modules/hosts to create, extend, upgrade, repair and destroy
+// TestReleaseRunsOnHostsFromCreateThroughUpgradeToDestroy uses deploy/terraform/modules/hosts to create, extend, upgrade, repair and destroy
 // a mesh.
-func TestReleaseRunsOnHosts(t *testing.T) {
+func TestReleaseRunsOnHostsFromCreateThroughUpgradeToDestroy(t *testing.T) {
 	t.Parallel()
 	harness.NeedsReleaseTools(t, "terraform", "ssh", "jq", "ip", "systemd-nspawn")
 	d := newDataCentre(t)

@@ -265,9 +265,9 @@ func (e hostsEdit) check(tf *terraform) {
 	}
 }
 
-// TestTerraformEditsEveryHostsInput checks the rule for edits: an edit keeps the quorum, the audit log and a
+// TestHostsModuleRejectsOrWarnsOfUnsafeEditsToAnyInput checks the rule for edits: an edit keeps the quorum, the audit log and a
 // proxy for each site and for users, or else the plan stops or warns.
-func TestTerraformEditsEveryHostsInput(t *testing.T) {
+func TestHostsModuleRejectsOrWarnsOfUnsafeEditsToAnyInput(t *testing.T) {
 	t.Parallel()
 	deployed := simulatedHosts(t, nil)
 	deployHostsInputs(deployed)

@@ -33,8 +33,8 @@ type hybrid struct {
 	ana     idp.User
 }
 
-// TestReleaseHybridExample follows the README of the example that joins machines and Kubernetes.
-func TestReleaseHybridExample(t *testing.T) {
+// TestReleaseHybridExampleJoinsMachinesAndKubernetes follows the README of the example that joins machines and Kubernetes.
+func TestReleaseHybridExampleJoinsMachinesAndKubernetes(t *testing.T) {
 	t.Parallel()
 	harness.NeedsReleaseTools(t, "terraform", "ssh", "jq", "curl", "ip", "systemd-nspawn")
 	h := newHybrid(t)

@@ -19,7 +19,7 @@ echo $* >>"$CALLS"
 [ "$4" != ZFAILS ]
 `
 
-func TestRoute53ScriptWritesChallenges(t *testing.T) {
+func TestRoute53ScriptWritesACMEChallengeRecords(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	must.Do(t, os.WriteFile(filepath.Join(dir, "aws"), []byte(loggingAWSCLI), 0o700))

@@ -72,9 +72,9 @@ func (d *dataCentre) haveNotRestarted(before, after map[string]*iapmeshv1.NodeSt
 	}
 }
 
-// TestReleaseEditsHostsOverDifficultSSH edits a mesh whose machines print login banners, rate-limit SSH
+// TestReleaseEditsHostsOverDifficultSSHWithJumpHostAndRateLimit edits a mesh whose machines print login banners, rate-limit SSH
 // connections, are reachable only through a jump host, or go down.
-func TestReleaseEditsHostsOverDifficultSSH(t *testing.T) {
+func TestReleaseEditsHostsOverDifficultSSHWithJumpHostAndRateLimit(t *testing.T) {
 	t.Parallel()
 	d := newEditableDataCentre(t)
 	d.does(`sed -i '1i echo Welcome; trap "echo Goodbye" EXIT' "$IMAGE/home/admin/.bashrc"

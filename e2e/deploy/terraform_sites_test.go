@@ -171,9 +171,9 @@ func TestTerraformRefusesSecretsInUserDataWithoutShowingThem(t *testing.T) {
 	}
 }
 
-// TestTerraformRendersUserDataForTokens renders the user data for a node that joins with a token. It runs
+// TestTerraformRendersUserDataForTokenBasedJoin renders the user data for a node that joins with a token. It runs
 // the rendered token command, which is a stub, and validates the start script and node.yaml.
-func TestTerraformRendersUserDataForTokens(t *testing.T) {
+func TestTerraformRendersUserDataForTokenBasedJoin(t *testing.T) {
 	t.Parallel()
 	tf := inModule(t, "cloud-init")
 	runsScript(t, tf.dir, `iapmesh init --name a --region eu --roles control --data-dir mesh --trust-domain mesh.example.com \

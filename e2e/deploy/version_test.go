@@ -12,9 +12,9 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// TestVersionOfEachBuild builds a copy of the source in the ways that users do, and checks the version that
-// each binary reports. TestRelease covers the packages.
-func TestVersionOfEachBuild(t *testing.T) {
+// TestEachBuildMethodReportsCorrectVersion builds a copy of the source in the ways that users do, and checks the version that
+// each binary reports. TestReleasePackageInstallsUpgradesAndUninstalls covers the packages.
+func TestEachBuildMethodReportsCorrectVersion(t *testing.T) {
 	t.Parallel()
 	if _, err := os.Stat("../.git"); err != nil {
 		harness.Lacks(t, "a git repository to copy the source from")

@@ -1,4 +1,4 @@
-# TestReleaseRunsOnHosts writes the variables.
+# TestReleaseRunsOnHostsFromCreateThroughUpgradeToDestroy writes the variables.
 
 variable "hosts" { type = any }
 variable "guests" { type = any }

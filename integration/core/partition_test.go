@@ -24,7 +24,7 @@ func TestRevocationReachesPartitionedRegionAfterHeal(t *testing.T) {
 	partitioned.EventuallyRefuses(ana)
 }
 
-func TestStaleViewDeniesIfRouteRequiresFreshness(t *testing.T) {
+func TestPartitionedNodeRefusesRequestsAfterRouteMaxStaleness(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	partitioned := mesh.Follower()
@@ -41,7 +41,7 @@ func TestStaleViewDeniesIfRouteRequiresFreshness(t *testing.T) {
 	})
 }
 
-func TestFollowerServesWithoutControlNodesAcrossRestart(t *testing.T) {
+func TestProxyServesWhileControlPlaneIsDownEvenAfterRestart(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	edge := mesh.AddNode("edge", "proxy")

@@ -9,7 +9,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestOneSignInServesEveryRegion(t *testing.T) {
+func TestSessionFromOneSignInIsValidInEveryRegion(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	ana := mesh.In("eu-west").SignIn("ana@example.com")
@@ -26,7 +26,7 @@ func TestOneSignInServesEveryRegion(t *testing.T) {
 	}
 }
 
-func TestRotationKeepsSessionsValid(t *testing.T) {
+func TestSigningKeyRotationKeepsSessionsValid(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	ana := mesh.In("us-east").SignIn("ana@example.com")

@@ -31,7 +31,7 @@ func dialSharedName(t *testing.T, mesh *nodetest.Mesh, node *nodetest.Region) ia
 	return iapmeshv1.NewClusterServiceClient(conn)
 }
 
-func TestStatusOverGRPCFollowsFailover(t *testing.T) {
+func TestStatusRPCReportsLeaderAndLiveNodesDuringFailover(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	content, err := mesh.Profile().Encode()

@@ -87,7 +87,7 @@ func checkPlans(t *testing.T, cases map[string]planCase, ignored ...string) {
 // step.
 var routineSteps = []string{"renew", "await_votes", "forget_former_places", "prepare_rejoin"}
 
-func TestPlanCreatesMesh(t *testing.T) {
+func TestPlanCreatesMeshOnceAndOnlyWithMajorityOfControlNodes(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 
@@ -129,7 +129,7 @@ func TestPlanCreatesMesh(t *testing.T) {
 	})
 }
 
-func TestPlanStartsMesh(t *testing.T) {
+func TestPlanStartsOnlyControlNodesOfStoppedMesh(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 
@@ -148,7 +148,7 @@ func TestPlanStartsMesh(t *testing.T) {
 	})
 }
 
-func TestPlanRefusesForeignMachinesAndProfiles(t *testing.T) {
+func TestPlanRefusesMachinesAndProfilesOfOtherDeployments(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 
@@ -195,7 +195,7 @@ func TestPlanRefusesForeignMachinesAndProfiles(t *testing.T) {
 	})
 }
 
-func TestPlanProtectsLastControlNodeAndAuditLog(t *testing.T) {
+func TestPlanRefusesToLoseLastControlNodeOrAuditLog(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 	const (
@@ -272,7 +272,7 @@ func TestPlanProtectsLastControlNodeAndAuditLog(t *testing.T) {
 	}, routineSteps...)
 }
 
-func TestPlanAppliesHostChanges(t *testing.T) {
+func TestPlanChoosesAndOrdersStepsForEachHostChange(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 

@@ -25,7 +25,7 @@ func useEtcd(w *planInput) {
 	}
 }
 
-func TestNeededForQuorum(t *testing.T) {
+func TestNeededForQuorumNamesDownVotersThatBlockStoppingNode(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 	requirePrograms(t, "jq")
@@ -84,7 +84,7 @@ func TestNeededForQuorum(t *testing.T) {
 	}
 }
 
-func TestHasEnoughVoters(t *testing.T) {
+func TestHasEnoughVotersIsFalseUntilExpectedControlNodesVote(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 	requirePrograms(t, "jq")

@@ -97,7 +97,7 @@ func TestRetireRestartsNodeIfMeshLosesItsLeader(t *testing.T) {
 	wantCalls(t, r.run("its machine is not replaced", "TMPDIR="+r.dir), "b stop", "b start")
 }
 
-func TestRetireNeedsProfile(t *testing.T) {
+func TestRetireFailsWithoutAdminProfile(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 	r := newRollout(t, defaultMesh())
@@ -107,7 +107,7 @@ func TestRetireNeedsProfile(t *testing.T) {
 }
 
 // Switching all hosts from machine_id to host_key retires them all, although their machines stay.
-func TestRetireKeepsQuorumWithoutFailingAfterAnotherNodeStopped(t *testing.T) {
+func TestRetireLeavesSecondVoterRunningToKeepQuorum(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 	r := newRollout(t, defaultMesh())

@@ -159,7 +159,7 @@ func TestRolloutChecksLiveQuorumBeforeStoppingVoter(t *testing.T) {
 	}
 }
 
-func TestRolloutChangesNothingAfterRefusal(t *testing.T) {
+func TestRolloutChangesNothingIfPlanIsRefused(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 

@@ -37,7 +37,7 @@ func siteWithNewRoutes() *planInput {
 	return w
 }
 
-func TestPlanChangesSites(t *testing.T) {
+func TestPlanRejoinsChangedSitesAndRefusesPartlyPrivateRegions(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 	const refused = "mesh: Nothing was changed: "
@@ -177,7 +177,7 @@ func TestRolloutIssuesAllKeysThenRejoinsSiteSequentially(t *testing.T) {
 }
 
 // The mistyped value affects only the last host, and another node is waiting to restart. Neither may stop.
-func TestRolloutStopsNoNodeAfterMistypedValue(t *testing.T) {
+func TestRolloutStopsNoNodeIfAnyHostFailsRejoinPrecheck(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 
@@ -200,7 +200,7 @@ func TestRolloutStopsNoNodeAfterMistypedValue(t *testing.T) {
 	}
 }
 
-func TestRolloutKeepsLastProxyOfSite(t *testing.T) {
+func TestRolloutRefusesToStopLastLiveProxyOfSite(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 	const lastProxy = "It is the last proxy of site plant while these proxies are down: s2"

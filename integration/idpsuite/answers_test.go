@@ -69,7 +69,7 @@ func TestOnlyUserSpecificRefreshErrorsEndSession(t *testing.T) {
 }
 
 // Authelia's userinfo repeats a deleted user's groups. Only the missing profile claims reveal the deletion.
-func TestAutheliaDeletionEndsConnections(t *testing.T) {
+func TestDeletingAutheliaUserClosesTheirConnections(t *testing.T) {
 	t.Parallel()
 	c := newCompany(t, []profile{authelia(),
 		variant(authelia(), "no-profile", func(p *profile) { p.oidc = "scopes: [openid, groups]" })})

@@ -123,7 +123,7 @@ func (c *company) signInCallPaths(s *server, troubles map[string]*injectedFailur
 	return paths
 }
 
-func TestProviderFailureDuringSignInDoesNotBypassForbid(t *testing.T) {
+func TestProviderFailureDuringSignInDoesNotBypassForbidPolicy(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 
@@ -149,7 +149,7 @@ func TestProviderFailureDuringSignInDoesNotBypassForbid(t *testing.T) {
 	}
 }
 
-func TestProviderFailureDuringRenewalDoesNotBypassForbid(t *testing.T) {
+func TestProviderFailureDuringRenewalDoesNotBypassForbidPolicy(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 
@@ -187,7 +187,7 @@ func TestProviderFailureDuringRenewalDoesNotBypassForbid(t *testing.T) {
 	}
 }
 
-func TestWithheldEmailIsToleratedOnlyUntilPolicyReadsIt(t *testing.T) {
+func TestMissingEmailClaimDoesNotBypassLaterForbidPolicy(t *testing.T) {
 	t.Parallel()
 	c := newCompany(t, []profile{gitHub(), variant(generic(), "distributed", func(p *profile) {
 		p.userInfo = func(g *grant) claims { return claims{"name": g.name, "groups": g.groups} }
@@ -215,7 +215,7 @@ func TestWithheldEmailIsToleratedOnlyUntilPolicyReadsIt(t *testing.T) {
 	}
 }
 
-func TestWithheldEmailDoesNotBypassBlock(t *testing.T) {
+func TestMissingEmailClaimDoesNotBypassUserBlock(t *testing.T) {
 	t.Parallel()
 	c := newCompany(t, []profile{gitHub()})
 	s, troubles := c.servers[0], map[string]*injectedFailure{}
@@ -236,7 +236,7 @@ func TestWithheldEmailDoesNotBypassBlock(t *testing.T) {
 	}
 }
 
-func TestNewForbidClosesConnectionAfterRefreshOmitsEmail(t *testing.T) {
+func TestNewForbidPolicyClosesConnectionAfterRefreshOmitsEmail(t *testing.T) {
 	t.Parallel()
 	c := newCompany(t, []profile{variant(generic(), "generic", func(p *profile) {
 		whole := p.userInfo

@@ -14,7 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-func TestLifecycleWithSimulatedProviders(t *testing.T) {
+func TestUserLifecycleFromSignInToOffboardingWorksWithSimulatedIdPs(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 

@@ -46,7 +46,7 @@ func (t traits) featureRow() string {
 	return row(t.title, cmp.Or(strings.Join(missing, ", "), "none"))
 }
 
-func TestManualNamesTheSourceOfEachSimulation(t *testing.T) {
+func TestDocsCiteSourceOfEachSimulatedProvider(t *testing.T) {
 	t.Parallel()
 	checkManual(t, groupedRows(func(p profile) []string { return []string{p.source} }))
 }

@@ -36,7 +36,7 @@ func (c *company) stopProviders() {
 	}
 }
 
-func TestLosingLeaderDoesNotRestoreAccess(t *testing.T) {
+func TestDisabledUserIsRefusedByProxyPartitionedFromLeader(t *testing.T) {
 	t.Parallel()
 	c := newCompany(t, []profile{auth0(), authelia(), authentik(), dex(), entra(), gitHub(), googleOffline(),
 		keycloak(), okta()})
@@ -95,7 +95,7 @@ func TestEndedSignInsStayEndedWithoutLeader(t *testing.T) {
 
 // Invalidating a sign-in's older tokens takes a commit that all nodes receive, so a provider check that
 // changes nothing must not invalidate them.
-func TestProviderCheckKeepsOlderTokensRenewable(t *testing.T) {
+func TestProviderRecheckDoesNotInvalidateOlderSessionCookies(t *testing.T) {
 	t.Parallel()
 	c := newCompany(t, []profile{auth0(), authelia(), authentik(), dex(), entra(), gitHub(), googleOffline(),
 		keycloak(), okta()})
@@ -126,7 +126,7 @@ func TestProviderCheckKeepsOlderTokensRenewable(t *testing.T) {
 	}
 }
 
-func TestUncheckedTokenEndsWhenSlowProviderRefuses(t *testing.T) {
+func TestSessionContinuesDuringSlowRecheckAndEndsWhenProviderRefuses(t *testing.T) {
 	t.Parallel()
 	c := newCompany(t, []profile{okta()})
 	u := c.signIn(c.servers[0], "ana", true)

@@ -55,7 +55,7 @@ func short(d time.Duration) string {
 // lasted formats the duration of something that ended during the last clock step.
 func (c *company) lasted() string { return short(c.elapsed - step) }
 
-func TestTimeLimitsMatchTheManual(t *testing.T) {
+func TestMeasuredTimesUntilAccessEndsMatchDocs(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 

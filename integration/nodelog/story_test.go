@@ -73,7 +73,7 @@ func TestNormalOperationIsLoggedWithoutWarnings(t *testing.T) {
 	})
 }
 
-func TestRevocationsAreLoggedByName(t *testing.T) {
+func TestRevocationLogLinesNameTheUserNodeOrKey(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 

@@ -135,7 +135,7 @@ func notInterrupted() map[string]string {
 	}
 }
 
-func TestInterruptStepsCoverEveryMutatingRPC(t *testing.T) {
+func TestInterruptionTestsCoverEveryMutatingRPC(t *testing.T) {
 	t.Parallel()
 	excused := notInterrupted()
 

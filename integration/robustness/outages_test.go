@@ -181,7 +181,7 @@ func (s *sequence) addOutages(random *rand.Rand) {
 	}
 }
 
-func TestFixedSeedsHaveEveryOutage(t *testing.T) {
+func TestFixedSeedsGenerateEveryOutageType(t *testing.T) {
 	t.Parallel()
 
 	found := map[string]bool{}
@@ -200,7 +200,7 @@ func TestFixedSeedsHaveEveryOutage(t *testing.T) {
 }
 
 // A random sequence may skip a step, or draw harmless arguments. These sequences have the worst cases.
-func TestRevocationSurvivesOutage(t *testing.T) {
+func TestRevocationSurvivesPartitionRebootAndRecovery(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 

@@ -77,7 +77,7 @@ func findBypassCalls(t *testing.T, name string, source []byte) (found []string) 
 }
 
 // This test scans all the code that a node runs: the services, the leader's tasks and the console.
-func TestNodeCodeDoesNotBypassAct(t *testing.T) {
+func TestNodeCodeCommitsChangesOnlyThroughAuditedWriter(t *testing.T) {
 	t.Parallel()
 	sample := "package p; func f() { s.Update(ctx, what, decide); s.Record(ctx, kind, by, nil); s.Store.Commit(t.Ctx, c) }"
 	if found := findBypassCalls(t, "slip.go", []byte(sample)); len(found) != 3 {

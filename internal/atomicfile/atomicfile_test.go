@@ -11,7 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-func TestWrite(t *testing.T) {
+func TestWriteReplacesExistingFileButWriteNewDoesNot(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	path := filepath.Join(dir, "key")
@@ -37,7 +37,7 @@ func TestWrite(t *testing.T) {
 	}
 }
 
-func TestTemporaryFileIsRecognized(t *testing.T) {
+func TestTemporaryMatchesOnlyFilesMadeByCreate(t *testing.T) {
 	t.Parallel()
 	path := filepath.Join(t.TempDir(), "seal.json")
 	f, err := atomicfile.Create(path)
@@ -57,7 +57,7 @@ func TestTemporaryFileIsRecognized(t *testing.T) {
 	}
 }
 
-func TestLock(t *testing.T) {
+func TestSharedLocksCoexistButConflictWithExclusiveLock(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	unlock, err := atomicfile.Lock(os.Open(dir))

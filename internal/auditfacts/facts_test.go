@@ -169,7 +169,7 @@ func TestOfDerivesFactsForEveryRecordKind(t *testing.T) {
 	}
 }
 
-func TestEveryActionIsChangeExceptListedOnes(t *testing.T) {
+func TestEveryActionIsClassifiedAsChangeUnlessExempt(t *testing.T) {
 	t.Parallel()
 	want := []action.Action{action.ReadPrivateKey, action.BeginAdminSession, action.TestWebhook,
 		action.DropWebhookMessage, action.SaveSnapshot, action.ExportSignIns, action.NoteMissingCommits,
@@ -185,7 +185,7 @@ func TestEveryActionIsChangeExceptListedOnes(t *testing.T) {
 	}
 }
 
-func TestAddCaller(t *testing.T) {
+func TestAddCallerCopiesSubjectAndKeyFromErrorToRecord(t *testing.T) {
 	t.Parallel()
 	record := audit.Record{Kind: audit.KindDecision, Decision: audit.Deny}
 	refusal := &auditfacts.CallerError{Subject: "service/ci", Key: "k", Err: errors.New("expired")}

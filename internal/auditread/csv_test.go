@@ -125,7 +125,7 @@ func FuzzCSVCellsAreNeverFormulas(f *testing.F) {
 	})
 }
 
-func TestCommandRowHasAccountAndServer(t *testing.T) {
+func TestCSVRowOfCommandIncludesAccountAndServer(t *testing.T) {
 	t.Parallel()
 	command := &audit.Record{Kind: audit.KindOutcome, Destination: "ssh://10.0.0.15:22",
 		Detail: map[string]string{"event": "command", "command": "id", "account": "deploy", "server": "web-5"}}

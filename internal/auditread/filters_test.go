@@ -54,7 +54,7 @@ func TestQueryFailsIfAggregatorIgnoresFilter(t *testing.T) {
 	}
 }
 
-func TestFilterWarnings(t *testing.T) {
+func TestFilterWarningsFlagQueriesThatMayMissRecords(t *testing.T) {
 	t.Parallel()
 	features := map[string][]string{"new": feature.All().Names(), "old": feature.All().Of("0.4")}
 	for req, want := range map[*iapmeshv1.QueryRequest]string{

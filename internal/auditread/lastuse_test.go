@@ -9,7 +9,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestLastUseOf(t *testing.T) {
+func TestLastUseOfDistinguishesUsedUnusedIrrelevantAndUnknown(t *testing.T) {
 	t.Parallel()
 	const no = iapmeshv1.AccessAnswer_ACCESS_ANSWER_NO
 	resp := &iapmeshv1.ListAccessResponse{LogSince: timestamppb.Now()}

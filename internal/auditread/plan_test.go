@@ -137,7 +137,7 @@ func TestPlanExpandsKeyNameToAllKeyIDs(t *testing.T) {
 	}
 }
 
-func TestFailedLookupIsReportedAndNotRepeated(t *testing.T) {
+func TestPlanReportsFailedKeyLookupWithoutRetrying(t *testing.T) {
 	t.Parallel()
 	log := &storedLog{down: true}
 	req := &query{ProvisioningKey: "gone", Region: "us-east"}
@@ -166,7 +166,7 @@ func TestPlanReportsUnknownKindOrRegion(t *testing.T) {
 	}
 }
 
-func TestPlanReportsGapsOfOldAggregator(t *testing.T) {
+func TestPlanWarnsOfIncompleteResultsFromOlderAggregator(t *testing.T) {
 	t.Parallel()
 	planner := newPlanner(&storedLog{})
 	planner.Aggregators[0].Node.Features = feature.All().Of("0.6")
@@ -193,7 +193,7 @@ func TestPlanReportsGapsOfOldAggregator(t *testing.T) {
 	}
 }
 
-func TestPlanReportsGapsOfOldControlNode(t *testing.T) {
+func TestPlanWarnsOfEventsThatOlderControlNodeDoesNotRecord(t *testing.T) {
 	t.Parallel()
 	planner := newPlanner(&storedLog{})
 	planner.ControlNodes[0].Features = feature.All().Of("0.6")
@@ -210,7 +210,7 @@ func TestPlanReportsGapsOfOldControlNode(t *testing.T) {
 	}
 }
 
-func TestPlanReportsGapForPeriodBeforeUpgrade(t *testing.T) {
+func TestPlanWarnsOfIncompleteResultsForPeriodBeforeUpgrade(t *testing.T) {
 	t.Parallel()
 	run := func(n int) audit.Record { return audit.Record{Kind: audit.KindRun, Time: day(n)} }
 	planner := newPlanner(&storedLog{records: []audit.Record{

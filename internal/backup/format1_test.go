@@ -8,7 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-func TestDepartRecordFromRelease01KeepsNodeOut(t *testing.T) {
+func TestLegacyNodeDepartRecordYieldsDenialOfThatNode(t *testing.T) {
 	t.Parallel()
 	got := backup.FromRecords([]audit.Record{{Node: "n-1", Kind: audit.KindAdmin,
 		Detail: map[string]string{"action": "node.depart", "node": "n-2"}}}, backup.Writers{"n-1": true})

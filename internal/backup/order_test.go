@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/revision"
 )
 
-func TestRecordsAreReplayedByRevision(t *testing.T) {
+func TestAuditRecordsAreReplayedInRevisionOrderDespiteClockSkew(t *testing.T) {
 	t.Parallel()
 	record := func(node string, second int64, revision, action, state string) audit.Record {
 		return audit.Record{Node: node, Time: time.Unix(second, 0),
@@ -35,7 +35,7 @@ func TestRecordsAreReplayedByRevision(t *testing.T) {
 	}
 }
 
-func TestRecordsAreSelectedByRevision(t *testing.T) {
+func TestRecordsAfterSnapshotAreSelectedByRevisionDespiteClockSkew(t *testing.T) {
 	t.Parallel()
 	now := time.Now()
 	for name, tc := range map[string]struct {

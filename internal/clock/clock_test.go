@@ -118,7 +118,7 @@ func TestManyJumpsAreMergedWithoutEarlyConfirmation(t *testing.T) {
 	}
 }
 
-func TestMisdatedMatchesOnlyTimesWithinRetractedJump(t *testing.T) {
+func TestMisdatedMatchesOnlyTimesReadDuringRevertedClockJump(t *testing.T) {
 	t.Parallel()
 	m := newMachine(t)
 	right := m.Read().Now

@@ -89,7 +89,7 @@ func TestClientResolvesLocalhostNames(t *testing.T) {
 	}
 }
 
-func TestJarFollowsBrowserCookieRules(t *testing.T) {
+func TestCookieJarFollowsBrowserRules(t *testing.T) {
 	t.Parallel()
 	parse := func(s string) *url.URL {
 		u, err := url.Parse(s)

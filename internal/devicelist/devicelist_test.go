@@ -9,7 +9,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestPrintedSerialBlocksOnlyDevicesIdentifiedBySerial(t *testing.T) {
+func TestBlockByFormattedSerialMatchesOnlyDevicesIdentifiedBySerial(t *testing.T) {
 	t.Parallel()
 	for serial, want := range map[string]bool{"46c9": true, "77": false} {
 		x := devicelist.New()
@@ -24,7 +24,7 @@ func TestPrintedSerialBlocksOnlyDevicesIdentifiedBySerial(t *testing.T) {
 	}
 }
 
-func TestUsedByMatchesAccountOrAddress(t *testing.T) {
+func TestUsedByFindsDevicesBySubjectOrEmail(t *testing.T) {
 	t.Parallel()
 	x := devicelist.New()
 	x.AddSessions([]*iapmeshv1.SessionStatus{

@@ -32,7 +32,7 @@ func TestEveryKindHasUniqueGRPCCodeAndHTTPStatus(t *testing.T) {
 	}
 }
 
-func TestEveryCodeHasAKind(t *testing.T) {
+func TestFromCodeMapsGRPCCodesToSpecificErrorKinds(t *testing.T) {
 	t.Parallel()
 	for c := codes.Canceled; c <= codes.Unauthenticated; c++ {
 		if k := fault.FromCode(c); k == fault.Internal && c != codes.Internal && c != codes.Unknown &&
@@ -54,7 +54,7 @@ func TestKindSurvivesGRPCStatusRoundTrip(t *testing.T) {
 	}
 }
 
-func TestKindOf(t *testing.T) {
+func TestKindOfReturnsOutermostKindAndDefaultsToInternal(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		err  error

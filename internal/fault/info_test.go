@@ -44,7 +44,7 @@ func TestInfoSurvivesGRPCStatusRoundTrips(t *testing.T) {
 	}
 }
 
-func TestLargeErrorsFitInTrailers(t *testing.T) {
+func TestLargeErrorInfoIsTruncatedToFitInGRPCTrailers(t *testing.T) {
 	t.Parallel()
 	var objects []string
 	for i := range 1000 {

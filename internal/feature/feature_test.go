@@ -41,7 +41,7 @@ func TestOfResourceParsesOnlyOnce(t *testing.T) {
 	}
 }
 
-func TestOfResource(t *testing.T) {
+func TestOfResourceDetectsFeaturesUsedBySpec(t *testing.T) {
 	t.Parallel()
 	for _, c := range []struct {
 		name, kind, spec string
@@ -65,7 +65,7 @@ func TestOfResource(t *testing.T) {
 	}
 }
 
-func TestOfRecord(t *testing.T) {
+func TestOfRecordDetectsFeaturesUsedByKeyFieldsAndEnumValues(t *testing.T) {
 	t.Parallel()
 	proxy, aggregator := iapmeshv1.Role_ROLE_PROXY, iapmeshv1.Role_ROLE_AGGREGATOR
 	for _, c := range []struct {

@@ -9,7 +9,7 @@ import (
 )
 
 // The cases lie just below and just above the size limits of release 0.2.
-func TestLongListsFeatureMatchesRelease02Limits(t *testing.T) {
+func TestListsAboveOldSizeLimitsRequireLongListsFeature(t *testing.T) {
 	t.Parallel()
 	rule := func(key string, n int, email, more string) string {
 		return `{"` + key + `":[{},{"emails":[` + strings.Repeat(`"`+email+`",`, n-1) + `"` + email + `"]` + more + `}]}`

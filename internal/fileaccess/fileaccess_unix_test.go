@@ -34,7 +34,7 @@ func create(t *testing.T, name string, mode fs.FileMode) (dir, path string) {
 	return dir, path
 }
 
-func TestCheckDataDir(t *testing.T) {
+func TestCheckDataDirNamesFilesThatUserCannotAccess(t *testing.T) {
 	t.Parallel()
 	for _, tc := range []struct {
 		name    string
@@ -62,7 +62,7 @@ func TestCheckDataDir(t *testing.T) {
 	}
 }
 
-func TestCheckReadable(t *testing.T) {
+func TestCheckReadableNamesFileOrDirectoryThatDeniesAccess(t *testing.T) {
 	t.Parallel()
 	dir, key := create(t, "tls.key", 0o600)
 	wantErrorNaming := func(path string) {

@@ -172,7 +172,7 @@ func TestHealthyFollowerSendsNoProbes(t *testing.T) {
 	})
 }
 
-func TestFollowerFindsTheOnlyCurrentControlNode(t *testing.T) {
+func TestFollowerSwitchesToOnlyUpToDateControlNode(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := startFollower(t, "a", "b", "c", "d", "stale", "current")
@@ -240,7 +240,7 @@ func TestFollowerStaysInItsRegionAfterAnElection(t *testing.T) {
 	})
 }
 
-func TestLongDownloadIsNotInterrupted(t *testing.T) {
+func TestFollowerDoesNotSwitchSourceDuringLongDownload(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := startFollower(t, "far")
@@ -252,7 +252,7 @@ func TestLongDownloadIsNotInterrupted(t *testing.T) {
 	})
 }
 
-func TestFollowerReturnsHomeOnceNearNodeCatchesUp(t *testing.T) {
+func TestFollowerSwitchesBackToNearbyNodeOnceItCatchesUp(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := startFollower(t, "far")

@@ -9,7 +9,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestAdviceAboutFailingAccountIsToBlockIt(t *testing.T) {
+func TestAdviceForFailingAccountSuggestsBlockingIt(t *testing.T) {
 	t.Parallel()
 	got := health.AdviceAbout(&iapmeshv1.Warning{
 		Kind: iapmeshv1.WarningKind_WARNING_KIND_IDENTITY_PROVIDER, Code: diag.WarnAccountCheck,

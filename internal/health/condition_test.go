@@ -7,7 +7,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestConditionOf(t *testing.T) {
+func TestConditionOfClassifiesNodeByLivenessReachabilityAndLag(t *testing.T) {
 	t.Parallel()
 	for want, s := range map[health.Condition]*iapmeshv1.NodeStatus{
 		health.Silent:      nil,

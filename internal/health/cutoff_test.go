@@ -8,7 +8,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestCutOffNodesAreNotMergedWithStoppedNodes(t *testing.T) {
+func TestWarningsForPartitionedAndStoppedNodesAreNotMerged(t *testing.T) {
 	t.Parallel()
 	status := statusOf("ssssssss")
 	status.Nodes[7].CutOff = true

@@ -56,7 +56,7 @@ func TestJoinKeyWarningsReportExpiringKeysInUse(t *testing.T) {
 	}
 }
 
-func TestOwnerWarningsReportOnlyLastOwnerExpiring(t *testing.T) {
+func TestOwnerWarningsReportExpiryOnlyIfNoOtherOwnerRemains(t *testing.T) {
 	t.Parallel()
 	now := time.Now()
 	late := now.Add(80 * day)

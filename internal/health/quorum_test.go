@@ -8,7 +8,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestQuorumOf(t *testing.T) {
+func TestQuorumOfAccountsForStoppedVotersAndPartitions(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		regions string // the region of each voter, as a letter; upper case if the voter has just stopped

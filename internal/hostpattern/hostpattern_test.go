@@ -7,7 +7,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/hostpattern"
 )
 
-func TestMatchUpstream(t *testing.T) {
+func TestMatchUpstreamAcceptsOnlyHostsWithinCIDROrWildcard(t *testing.T) {
 	t.Parallel()
 	for pattern, tc := range map[string]struct{ admitted, refused string }{
 		"10.4.0.0/16": {"10.4.0.1", "10.5.0.1 ::ffff:10.4.0.1 10.4.0.1. 010.4.0.1 10.4.1 168034305 10.4.0.1.example.com"},
@@ -31,7 +31,7 @@ func TestMatchUpstream(t *testing.T) {
 	}
 }
 
-func TestInvalidUpstreamPatterns(t *testing.T) {
+func TestValidUpstreamRejectsInvalidPatterns(t *testing.T) {
 	t.Parallel()
 	for _, pattern := range []string{"", "*", "10.4.*.*", "shop.*", "*-shop.test", "10.4.0.1/16", "10.4.0.0/33",
 		"::ffff:10.0.0.0/104", "fe80::1%eth0", "web:80", "http://web", "a..test", "0x7f000001"} {

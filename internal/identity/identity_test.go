@@ -8,7 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/identity"
 )
 
-func TestValidate(t *testing.T) {
+func TestValidateRejectsMalformedFieldsAndGroupsOfOtherProviders(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		id identity.Identity
@@ -36,7 +36,7 @@ func TestValidate(t *testing.T) {
 	}
 }
 
-func TestProvider(t *testing.T) {
+func TestProviderReturnsSubjectPrefixBeforeFirstSlash(t *testing.T) {
 	t.Parallel()
 	if p := (identity.Identity{Subject: "okta/a/b"}).Provider(); p != "okta" {
 		t.Errorf("Provider = %q, want \"okta\"", p)

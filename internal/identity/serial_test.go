@@ -8,7 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/identity"
 )
 
-func TestParseSerial(t *testing.T) {
+func TestParseSerialNormalizesCommonFormatsAndRejectsInvalidInput(t *testing.T) {
 	t.Parallel()
 	for _, printed := range []string{
 		"a1b", "0A1B", "0x0A1B", "serial=0A1B\n", "2587 (0xa1b)", "  Serial Number: 2587 (0xa1b)",

@@ -11,7 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/identity"
 )
 
-func TestStepUpRoundTrip(t *testing.T) {
+func TestStepUpRoundTripsThroughText(t *testing.T) {
 	t.Parallel()
 	for text, want := range map[string]identity.StepUp{
 		"":      {},
@@ -67,7 +67,7 @@ func laptop() *identity.Device {
 	return &identity.Device{Authority: "laptops", ID: "urn:a/C02", CA: "ab", Serial: "1f", Until: time.Unix(1, 0)}
 }
 
-func TestValidateChecksClassAndDevice(t *testing.T) {
+func TestValidateRejectsInvalidACROrDevice(t *testing.T) {
 	t.Parallel()
 	for want, edit := range map[string]func(*identity.Identity){
 		"":                  func(*identity.Identity) {},
@@ -87,7 +87,7 @@ func TestValidateChecksClassAndDevice(t *testing.T) {
 	}
 }
 
-func TestSignInDetailRoundTrip(t *testing.T) {
+func TestSignInDetailRoundTripPreservesACRAndDevice(t *testing.T) {
 	t.Parallel()
 	var got identity.Identity
 	got.ReadSignInDetail(identity.Identity{ACR: []string{"a", "b"}, Device: laptop()}.SignInDetail())

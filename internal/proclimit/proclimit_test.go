@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-func TestUsableMemory(t *testing.T) {
+func TestUsableMemoryIsDerivedFromGOMEMLIMITAndSystemLimit(t *testing.T) {
 	t.Parallel()
 	for name, c := range map[string]struct{ runtime, system, want int64 }{
 		"GOMEMLIMIT is lowest":           {2e8, 1e9, 2e8},

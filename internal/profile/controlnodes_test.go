@@ -45,7 +45,7 @@ func TestAddressesAreLearnedOnlyFromCurrentControlNodes(t *testing.T) {
 	}
 }
 
-func TestLearnedAddressesKeepRespondingNode(t *testing.T) {
+func TestLearnedAddressesIncludeNodeThatResponded(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	n := m.serve(leads)

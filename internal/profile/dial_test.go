@@ -235,7 +235,7 @@ func status(ctx context.Context, c *profile.Client) (by string, err error) {
 	return by, err
 }
 
-func TestCallFollowsLeaderMissingFromProfile(t *testing.T) {
+func TestCallFollowsRedirectToLeaderMissingFromProfile(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	leader := m.serve(leads)
@@ -430,7 +430,7 @@ func TestRevokedControlNodeIsNotTrusted(t *testing.T) {
 }
 
 // A control node that is also a proxy keeps serving users if it is removed while it is cut off.
-func TestDenialsReachRemovedControlNode(t *testing.T) {
+func TestCallAnyNodeReachesRemovedControlNodeButCallNodeDoesNot(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	good, removed := m.serve(leads), m.serve(leads)
@@ -445,7 +445,7 @@ func TestDenialsReachRemovedControlNode(t *testing.T) {
 	}
 }
 
-func TestRevocationAppliesToOpenConnections(t *testing.T) {
+func TestCallOnOpenConnectionToRevokedNodeFails(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	good, stolen := m.serve(leads), m.serve(leads)

@@ -10,7 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/ratelimit"
 )
 
-func TestTableTake(t *testing.T) {
+func TestTableTakeEnforcesPerMinuteLimitAndReturnsWaitTime(t *testing.T) {
 	t.Parallel()
 	type step struct {
 		after     time.Duration

@@ -31,7 +31,7 @@ var importable = []string{
 	"proto/iapmesh/v1",
 }
 
-func TestArchitecture(t *testing.T) {
+func TestSourceTreeFollowsLayeringAndRepositoryRules(t *testing.T) {
 	t.Parallel()
 	tree, err := readTree(repo)
 	if err != nil {

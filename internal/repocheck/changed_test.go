@@ -9,8 +9,8 @@ import (
 	"testing/fstest"
 )
 
-// TestChangedPackages checks which packages tools/changed.sh selects for `make quick`.
-func TestChangedPackages(t *testing.T) {
+// TestChangedScriptListsPackagesWithModifiedFiles checks which packages tools/changed.sh selects for `make quick`.
+func TestChangedScriptListsPackagesWithModifiedFiles(t *testing.T) {
 	t.Parallel()
 	for _, program := range []string{"git", "bash"} {
 		if _, err := exec.LookPath(program); err != nil {

@@ -68,7 +68,7 @@ func isSafeFeatureQuery(call *ast.CallExpr, constants map[string]string) bool {
 	return false
 }
 
-func TestFollowersReadNoHiddenFeature(t *testing.T) {
+func TestFollowerCodeUsesOnlyFeatureNamesSentToFollowers(t *testing.T) {
 	t.Parallel()
 	for _, finding := range checkFeatureReaders(readProduct(t)) {
 		t.Error(finding)

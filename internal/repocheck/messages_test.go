@@ -338,7 +338,7 @@ func readProduct(t *testing.T) tree {
 	return product
 }
 
-func TestProductDoesNotMatchItsOwnMessages(t *testing.T) {
+func TestProductCodeDoesNotBranchOnItsOwnMessageText(t *testing.T) {
 	t.Parallel()
 	product := readProduct(t)
 	constants := topLevelStrings(product)

@@ -44,7 +44,7 @@ func TestOnlyIngressControllerRequiresKubernetes(t *testing.T) {
 	}
 }
 
-func TestEverydayTargetsSkipIngressController(t *testing.T) {
+func TestMakeBuildAndTestSkipIngressController(t *testing.T) {
 	t.Parallel()
 	if _, err := exec.LookPath("make"); err != nil {
 		t.Skip("make is not installed")

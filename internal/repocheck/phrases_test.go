@@ -90,7 +90,7 @@ var frozenPhrases = []struct{ file, phrase, use string }{
 	{"policy/nearest.go", "in group ", "the CLI and console find temporary groups in access terms"},
 }
 
-func TestFrozenPhrasesAreUnchanged(t *testing.T) {
+func TestPhrasesMatchedByScriptsOrOtherReleasesAreUnchanged(t *testing.T) {
 	t.Parallel()
 	for _, p := range frozenPhrases {
 		source, err := fs.ReadFile(repo, p.file)

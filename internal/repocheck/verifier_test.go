@@ -88,7 +88,7 @@ func outgoingCalls(src source) (findings []string) {
 	return findings
 }
 
-func TestCheckVerifierDetectsForbiddenDependencies(t *testing.T) {
+func TestCheckVerifierDetectsDependenciesOnAggregators(t *testing.T) {
 	t.Parallel()
 	const api = `import "` + module + "/" + proto + `"; `
 	for code, want := range map[string]int{

@@ -30,7 +30,7 @@ func TestStreakWarnsOnlyWhileFailurePersists(t *testing.T) {
 	fail(601, slog.LevelInfo)
 }
 
-func TestRepeatsWarnsOnlyAboutPersistentSubject(t *testing.T) {
+func TestRepeatsWarnsOnlyIfSameSubjectKeepsFailing(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		every   int // interval between failures, in seconds
@@ -59,7 +59,7 @@ func TestRepeatsWarnsOnlyAboutPersistentSubject(t *testing.T) {
 	}
 }
 
-func TestRepeatsWarnsAboutFloodOfSubjects(t *testing.T) {
+func TestRepeatsWarnsIfManyDistinctSubjectsFail(t *testing.T) {
 	t.Parallel()
 	var repeats retrylog.Repeats
 	var worst slog.Level

@@ -13,7 +13,7 @@ import (
 	_ "github.com/iapmesh/iapmesh/proto/iapmesh/v1" // registers the descriptors
 )
 
-func TestEveryRPCHasARow(t *testing.T) {
+func TestEveryRPCIsListedInTable(t *testing.T) {
 	t.Parallel()
 
 	declared := map[string]bool{}
@@ -53,7 +53,7 @@ func TestUnknownMethodIsGrantedNothing(t *testing.T) {
 
 // Forgetting Mutates is the unsafe mistake, so a read-only RPC whose name does not start with a read verb
 // must be listed here.
-func TestOnlyReadRPCsOmitMutates(t *testing.T) {
+func TestEveryRPCIsMarkedMutatingUnlessReadOnly(t *testing.T) {
 	t.Parallel()
 	otherReads := map[string]bool{"BeforeVote": true, "AnnounceRestore": true, "Diagnose": true,
 		"ExportSignIns": true, "Follow": true, "Locate": true, "MembershipStatus": true, "Query": true,

@@ -72,7 +72,7 @@ func TestOpenToAllRecognizesPublicIssuers(t *testing.T) {
 	}
 }
 
-func TestUpstreamURL(t *testing.T) {
+func TestUpstreamURLAddsDefaultsAndRejectsCredentials(t *testing.T) {
 	t.Parallel()
 	for _, tc := range []struct{ address, defaultScheme, want string }{
 		{"10.0.0.5:8080", "http", "http://10.0.0.5:8080"},

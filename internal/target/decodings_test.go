@@ -75,7 +75,7 @@ func TestRefusalNamesTheOptionThatAllowsThePath(t *testing.T) {
 	}
 }
 
-func TestDenyAppliesToEveryDecoding(t *testing.T) {
+func TestDenyRuleAppliesToEveryDecodingOfPath(t *testing.T) {
 	t.Parallel()
 	config := filesConfig(t, allForms, "")
 
@@ -134,7 +134,7 @@ func TestDecodingLimitIsLowerForLongPaths(t *testing.T) {
 	}
 }
 
-func TestDecodingsStayBelowUpstreamPath(t *testing.T) {
+func TestDoubleEncodedPathCannotEscapeUpstreamPath(t *testing.T) {
 	t.Parallel()
 	config := filesConfig(t, allForms, "upstream_path: /public,")
 	fullWidthDot := "%25EF%25BC%258E"
@@ -209,7 +209,7 @@ func disguise(r *rand.Rand, p string) string {
 	return p
 }
 
-func TestNoChainOfServersReachesDeniedPath(t *testing.T) {
+func TestAllowedPathNeverDecodesToDeniedPathAcrossServers(t *testing.T) {
 	t.Parallel()
 	config, steps, r := filesConfig(t, allForms, ""), serverSteps(), rand.New(rand.NewPCG(1, 2))
 

@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-func TestNeverInvariantsMatchLikeRulesAndReportUntestedCases(t *testing.T) {
+func TestInvariantsMatchLikeRulesAndReportUntestedCases(t *testing.T) {
 	t.Parallel()
 	text := twoProviders + `--- {kind: Policy, name: p, cedar: '@id("p") permit (principal, action, ` +
 		`resource == Route::"mcp") when { context has tool && context.tool like "*_all" };'}`

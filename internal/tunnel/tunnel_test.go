@@ -125,7 +125,7 @@ type noteWritingConn struct{ pipeEnd }
 
 func (c noteWritingConn) TakeNote(line string) { _, _ = io.WriteString(c, "<"+line+">") }
 
-func TestNotesArriveInOrderAndAreTruncated(t *testing.T) {
+func TestNoteMessagesArriveBeforeLaterDataAndLongOnesAreTruncated(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		user, near := pipe()

@@ -70,7 +70,7 @@ func numbers(t *testing.T, release string) []int {
 	return out
 }
 
-func TestConstantsFollowReleases(t *testing.T) {
+func TestVersionConstantsAgreeWithReleasesFile(t *testing.T) {
 	t.Parallel()
 	text, err := os.ReadFile("../../RELEASES")
 	if err != nil {
@@ -116,7 +116,7 @@ func TestChartVersionMatchesRelease(t *testing.T) {
 	}
 }
 
-func TestAfterPreviousRelease(t *testing.T) {
+func TestAfterPreviousReleaseIsTrueOnlyForNewerVersions(t *testing.T) {
 	t.Parallel()
 	for version, want := range map[string]bool{
 		Current().Version: true, semantic(PreviousRelease, 0): false, "v0.1.0": false, "": false,

@@ -51,7 +51,7 @@ func TestChangesAndTicksSeesChangeDuringIteration(t *testing.T) {
 	})
 }
 
-func TestTicks(t *testing.T) {
+func TestTicksYieldsAtEachIntervalUntilContextEndsOrBreak(t *testing.T) {
 	t.Parallel()
 	for name, c := range map[string]struct {
 		ticks func(context.Context, time.Duration) func(func() bool)
@@ -82,7 +82,7 @@ func TestTicks(t *testing.T) {
 	}
 }
 
-func TestBackoff(t *testing.T) {
+func TestBackoffDoublesUpToMaxAndJitterStaysInRange(t *testing.T) {
 	t.Parallel()
 	b := wait.Backoff{First: 2, Max: 10}
 	got := []time.Duration{b.Pause(), b.Next(), b.Next(), b.Next(), b.Next(), b.Next()}

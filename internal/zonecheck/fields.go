@@ -16,7 +16,7 @@ import (
 )
 
 // editableFields lists the fields that editors may set, for Route and its nested types. Only owners may set
-// any other field; TestEveryRouteFieldIsClassified gives the reasons. The map is read-only.
+// any other field; TestEveryRouteFieldIsEitherEditableOrOwnerOnly gives the reasons. The map is read-only.
 var editableFields = map[reflect.Type][]string{
 	reflect.TypeFor[resource.Route](): {
 		"kind", "title", "description", "for", "contact", "icon", "path", "upstream_path", "allow_paths",

@@ -11,7 +11,7 @@ import (
 
 // By default, only owners may set a new route field. This test makes the field's author confirm that, or
 // add the field to editableFields.
-func TestEveryRouteFieldIsClassified(t *testing.T) {
+func TestEveryRouteFieldIsEitherEditableOrOwnerOnly(t *testing.T) {
 	t.Parallel()
 	reserved := map[string]bool{}
 	for _, fields := range map[string]string{

@@ -36,7 +36,7 @@ func withProviders(t *testing.T, providers, resources string) *resource.Configur
 	return must.Get(resource.Compile(docs, nil))
 }
 
-func TestAddingProviderWarnsAboutNewlyOpenedIngresses(t *testing.T) {
+func TestAddingProviderWarnsIfItsUsersGainAccessToIngress(t *testing.T) {
 	t.Parallel()
 	const signedIn, staff = "allow: [{authenticated: true}]", "allow: [{groups: [okta/shop]}]"
 
@@ -79,7 +79,7 @@ func TestAddingProviderWarnsAboutNewlyOpenedIngresses(t *testing.T) {
 	}
 }
 
-func TestReplacedProviderOpensIngresses(t *testing.T) {
+func TestReplacingProviderReportsIngressOpenedToItsUsers(t *testing.T) {
 	t.Parallel()
 	routes := ingress("allow: [{authenticated: true}]")
 

@@ -13,7 +13,7 @@ import (
 )
 
 // The responses were taken from Vault 2.0.1, with unused fields omitted.
-func TestRenewVaultToken(t *testing.T) {
+func TestRenewVaultTokenReturnsRemainingTTLAndLifetime(t *testing.T) {
 	const (
 		token    = "hvs.CAESIJtesttokentesttoken"
 		periodic = `{"data":{"ttl":10,"creation_ttl":60,"period":60,"renewable":true}}`

@@ -43,7 +43,7 @@ func TestMemberOpensSecretsFromSnapshot(t *testing.T) {
 	}
 }
 
-func TestAssertionGroupNameCoversEverySelector(t *testing.T) {
+func TestAssertionGroupNameIncludesRegionAndSelector(t *testing.T) {
 	t.Parallel()
 	for selector, want := range map[string]string{"": "assert/eu-west/_", "x=y": "assert/eu-west/x=y"} {
 		if got := keyring.AssertionGroup("eu-west", selector); got != want {

@@ -81,7 +81,7 @@ func TestRotationLeavesCopiesOfTheDirectoryIntact(t *testing.T) {
 	}
 }
 
-func TestExternalKeyFileIsReplacedOnlyIfItMoved(t *testing.T) {
+func TestExternalKeyFileIsPreferredToLocalCopyAndCanBeMoved(t *testing.T) {
 	t.Parallel()
 	before, after := filepath.Join(t.TempDir(), "seal.key"), filepath.Join(t.TempDir(), "moved.key")
 	d := newSealedDir(t, seal.KeyFileURL(before))

@@ -143,7 +143,7 @@ func formatAccess(resp *iapmeshv1.ListAccessResponse) (out []string) {
 	return out
 }
 
-func TestListAccessForUser(t *testing.T) {
+func TestListAccessReportsRoutesAndConditionsForUser(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t, routes, "okta/mallory")
 	m.signIn("ana@example.com", identity.Identity{Subject: "okta/ana", Groups: []string{"okta/auditors", "okta/eng"}})
@@ -177,7 +177,7 @@ func TestListAccessForUser(t *testing.T) {
 	}
 }
 
-func TestListAccessForRoute(t *testing.T) {
+func TestListAccessCountsAndListsUsersAllowedOnRoute(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t, routes)
 	m.signIn("tom@example.com", identity.Identity{Subject: "okta/tom", Groups: []string{"okta/finance"}})

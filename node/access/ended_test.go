@@ -12,7 +12,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestAccessReportsSignInEndedByProvider(t *testing.T) {
+func TestListAccessRequiresNewSignInAfterProviderEndsSession(t *testing.T) {
 	t.Parallel()
 	l := leaderWithStaff(t, routes)
 	for _, last := range l.lastSignIns {

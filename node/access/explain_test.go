@@ -42,7 +42,7 @@ func atVault(r *audit.Record) {
 	r.Route, r.Host, r.Policies = "vault", "vault.example.com", []string{"vault#0"}
 }
 
-func TestExplain(t *testing.T) {
+func TestExplainReplaysRecordedDecisionAndGivesReason(t *testing.T) {
 	t.Parallel()
 	record := newLeader(t, moreRoutes).allowed
 	finance, eng := groupsRecord(6*time.Hour, "okta/finance"), groupsRecord(6*time.Hour, "okta/eng")

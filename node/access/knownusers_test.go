@@ -102,7 +102,7 @@ func TestPreviewDownloadsUsersOnlyIfChangeAffectsThem(t *testing.T) {
 	}
 }
 
-func TestPreviewOfServiceChangeReplaysOnlyItsRequests(t *testing.T) {
+func TestPreviewOfServiceChangeReplaysRequestsWithoutUserDownload(t *testing.T) {
 	t.Parallel()
 	before := strings.Replace(routes, "[okta/finance]", "[okta/finance, service/jobs]", 1) +
 		"--- {kind: Service, name: backup, groups: [jobs]}\n--- {kind: Service, name: cron, groups: [jobs]}\n"
@@ -145,7 +145,7 @@ func variedCompany(t *testing.T, yaml string) *countingLeader {
 	return &countingLeader{fakeLeader: l}
 }
 
-func TestPreviewFromDirectoryMatchesPreviewFromDownload(t *testing.T) {
+func TestPreviewIsSameFromUserDirectoryAndFromDownloadedUsers(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 
@@ -227,7 +227,7 @@ func allUsersLose(t testing.TB, users int) (*countingLeader, *iapmeshv1.ApplyRes
 // Reading or classifying a user's identity takes about ten allocations, and listing the user takes one.
 //
 //nolint:paralleltest // AllocsPerRun counts the allocations of all goroutines
-func TestPreviewFromTheDirectoryReadsOneUserOfEachClass(t *testing.T) {
+func TestPreviewFromDirectoryAllocatesAtMostTwicePerUser(t *testing.T) {
 	allocations := func(users int) float64 {
 		l, change := allUsersLose(t, users)
 		m := l.local(nil)

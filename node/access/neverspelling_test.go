@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-func TestNeverTestWarnsAboutLikelyMisspelling(t *testing.T) {
+func TestPolicyInvariantWarnsAboutLikelyMisspelling(t *testing.T) {
 	t.Parallel()
 	for _, tc := range []struct{ protocol, rule, never, want string }{
 		{"web", "paths: [/admin/users/]", "path: /admin", `path "/admin/" instead of "/admin"`},

@@ -85,7 +85,7 @@ func TestReviewCountsUsersWhoCanGetTemporaryAccess(t *testing.T) {
 	}
 }
 
-func TestReviewListsTemporaryGroupsAndCountsPastLimit(t *testing.T) {
+func TestReviewListsTemporaryGroupsAndCountsRequestersBeyondLimit(t *testing.T) {
 	t.Parallel()
 	l := leaderWithStaff(t, billingConfig("allow: [{groups: [temporary/fire, temporary/root], mfa: 5m}]", ""))
 	on := l.listAccess(t, &iapmeshv1.ListAccessRequest{Route: "billing", Limit: 1}).OnRequest

@@ -120,7 +120,7 @@ func TestPreviewReportsChangesToAllowedAccounts(t *testing.T) {
 	}
 }
 
-func TestExplainPicksDecisionThatHasAccount(t *testing.T) {
+func TestExplainPrefersAuditRecordThatNamesLoginAccount(t *testing.T) {
 	t.Parallel()
 	connects := func(account string) func(*audit.Record) {
 		return func(r *audit.Record) {

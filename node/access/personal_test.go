@@ -101,7 +101,7 @@ func TestDiffGrowsLinearlyWithPersonalRules(t *testing.T) {
 	}
 }
 
-func TestDiffFindsEachPersonAmongMany(t *testing.T) {
+func TestDiffFindsEveryAffectedUserAmongManyPerUserRules(t *testing.T) {
 	t.Parallel()
 	rule := personalRules["addresses"]
 	l := withPersonalRules(t, rule, 120)

@@ -67,7 +67,7 @@ const cedarPolicyPrefix = "---\nkind: Policy\nname: p\ncedar: |\n  @id(\"p\") "
 const denyInvoicePDFs = cedarPolicyPrefix + `forbid (principal, action in Action::"http", resource == Route::"billing") ` +
 	`when { context.http.path like "/inv*7*" && context.http.path like "/*ces/*.pdf" };` + "\n"
 
-func TestPreview(t *testing.T) {
+func TestPreviewReportsWhoGainsAndLosesAccess(t *testing.T) {
 	t.Parallel()
 	const before = moreRoutes + "groups: [none]\n"
 	replace := func(old, next string) string { return strings.Replace(before, old, next, 1) }
@@ -154,7 +154,7 @@ func TestPreview(t *testing.T) {
 }
 
 // The leader hides a stored private key from viewers.
-func TestPreviewHandlesPartlyHiddenResource(t *testing.T) {
+func TestPreviewReportsLossesDespiteRedactedField(t *testing.T) {
 	t.Parallel()
 	const keyed = "---\nkind: Route\nname: keyed\nhosts: [k.example.com]\nanswer: {status: 200, text: SECRET}\n"
 	l := leaderWithStaff(t, routes+keyed)

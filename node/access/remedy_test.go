@@ -171,7 +171,7 @@ func TestSuggestedForbidPolicyDeniesOutsiders(t *testing.T) {
 	}
 }
 
-func TestOpenPathWithoutMFAWarnsOnlyWhenChanged(t *testing.T) {
+func TestShadowedPathRuleWithoutMFAWarnsOnlyWhenRulesChange(t *testing.T) {
 	t.Parallel()
 	const open = everyoneRule + adminRule
 	for name, tc := range map[string]struct {
@@ -203,7 +203,7 @@ func TestOpenPathWithoutMFAWarnsOnlyWhenChanged(t *testing.T) {
 	}
 }
 
-func TestKnownUsersDetermineWhichRuleIsWider(t *testing.T) {
+func TestShadowedRuleWarnsOnlyIfWiderRuleCoversItsKnownUsers(t *testing.T) {
 	t.Parallel()
 	intern := identity.Identity{Subject: "okta/i", Email: "i@example.com", Groups: []string{"okta/staff"}}
 	employee := identity.Identity{Subject: "okta/e", Email: "e@example.com", Groups: []string{"okta/audit", "okta/staff"}}
@@ -222,7 +222,7 @@ func TestKnownUsersDetermineWhichRuleIsWider(t *testing.T) {
 	}
 }
 
-func TestAdminPathWarnsAlthoughGroupsAreDisjoint(t *testing.T) {
+func TestShadowedAdminPathRuleWarnsEvenIfGroupsAreDisjoint(t *testing.T) {
 	t.Parallel()
 	var known []identity.Identity
 	for i, group := range []string{"okta/interns", "okta/interns", "okta/admins", "okta/admins"} {
@@ -237,7 +237,7 @@ func TestAdminPathWarnsAlthoughGroupsAreDisjoint(t *testing.T) {
 	}
 }
 
-func TestLargeRouteWarningsSuggestCedarAndStayProven(t *testing.T) {
+func TestWarningsForRouteWithManyRulesSuggestCedarAndAreConclusive(t *testing.T) {
 	t.Parallel()
 	for _, wide := range []string{everyoneRule, domainRule} {
 		rules := wide
@@ -252,7 +252,7 @@ func TestLargeRouteWarningsSuggestCedarAndStayProven(t *testing.T) {
 	}
 }
 
-func TestReasonableRulesGetNoOpenPathWarning(t *testing.T) {
+func TestIntentionalRuleOverlapsGetNoShadowedPathWarning(t *testing.T) {
 	t.Parallel()
 	for _, rules := range []string{
 		staffRule + "{groups: [okta/contractors], paths: [/docs/]}",

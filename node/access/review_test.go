@@ -41,7 +41,7 @@ func (m *fakeMesh) signInVariedUsers() {
 
 // A review makes one decision for each class of similar users, while a query for one user is decided
 // individually. The two must agree.
-func TestPagedReviewAgreesWithEachUsersOwnAnswer(t *testing.T) {
+func TestPagedAccessReviewAgreesWithPerUserQueries(t *testing.T) {
 	t.Parallel()
 	const all = "allow: [{authenticated: true}]"
 	forbid := func(test string) string {
@@ -98,7 +98,7 @@ func TestPagedReviewAgreesWithEachUsersOwnAnswer(t *testing.T) {
 }
 
 // The provider sends bob's groups as object IDs, so the deny cannot be checked for him, and fails closed.
-func TestReviewSeparatesUsersByTheFormatOfTheirGroups(t *testing.T) {
+func TestAccessReviewFailsClosedForUserWithObjectIDGroups(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t, billingConfig("allow: [{authenticated: true}], deny: [{groups: [okta/finance]}]", ""))
 	m.signIn("ana@example.com", identity.Identity{Subject: "okta/ana"})

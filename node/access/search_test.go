@@ -292,7 +292,7 @@ func forEachSeed(t *testing.T, f func(u *universe, seed uint64)) {
 	}
 }
 
-func TestNeverSearchAgreesWithBruteForce(t *testing.T) {
+func TestInvariantCounterexampleSearchAgreesWithBruteForce(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 
@@ -409,7 +409,7 @@ func TestCompareAgreesWithBruteForce(t *testing.T) {
 
 // If a warning says that a rule's condition has no effect, removing the rule must not deny any request of
 // the universe.
-func TestVoidConditionsAgreeWithBruteForce(t *testing.T) {
+func TestIneffectiveConditionWarningsAgreeWithBruteForce(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 

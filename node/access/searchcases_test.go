@@ -10,7 +10,7 @@ import (
 )
 
 // These cases lie outside the universe that the brute-force comparison covers.
-func TestNeverFindsRareCounterexamples(t *testing.T) {
+func TestInvariantCheckFindsRareCounterexamples(t *testing.T) {
 	t.Parallel()
 	const key = "host_key: ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIOMqqnkVzrm0SdG6UOoqKLsabgH5C9okWi0dh2l9GKJl"
 	twoRegions := searchMesh + `--- {kind: Route, name: app, hosts: ["*.app.example.com"], identity_providers: [okta],
@@ -48,7 +48,7 @@ func TestNeverFindsRareCounterexamples(t *testing.T) {
 	}
 }
 
-func TestPreviewFindsRareGainsOrIsNotProven(t *testing.T) {
+func TestPreviewFindsRareAccessGainsOrReportsIncompleteSearch(t *testing.T) {
 	t.Parallel()
 	const patterns = `!(context.http.path like "/a*x" && context.http.path like "/*b*y*")`
 	const ownForEng = `allow: [{groups: [okta/eng], accounts: ["(own)"]}]`

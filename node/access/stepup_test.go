@@ -105,7 +105,7 @@ func TestExplainAdvisesStepUpOnlyIfItHelps(t *testing.T) {
 	}
 }
 
-func TestListAccessDependsOnACRAndDevice(t *testing.T) {
+func TestListAccessReportsACRAndDeviceConditions(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t, billingRequiring("acr: phr, devices: laptops"))
 	m.signIn("ana@example.com", anaOnHerLaptop())

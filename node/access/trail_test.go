@@ -24,7 +24,7 @@ func stepAt(minute int, action string, detail ...string) audit.Record {
 	return r
 }
 
-func TestTrailIncludesAllActivityDuringMembership(t *testing.T) {
+func TestAuditTrailCoversAllActivityDuringTemporaryMembership(t *testing.T) {
 	t.Parallel()
 	l := leaderWithStaff(t, onRequest)
 	l.log.records = []audit.Record{stepAt(-5, "access.request"), stepAt(-2, "access.approve"), // the first of two approvals

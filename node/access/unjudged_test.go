@@ -42,7 +42,7 @@ func TestPreviewNamesChangesThatItCannotEvaluate(t *testing.T) {
 	}
 }
 
-func TestHeadlineIncludesLeadersFindings(t *testing.T) {
+func TestPreviewHeadlineIncludesDryRunFindings(t *testing.T) {
 	t.Parallel()
 	const host = "sign_in_host: auth.example.com"
 	l := leaderWithStaff(t, routes)

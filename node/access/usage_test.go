@@ -80,7 +80,7 @@ func TestUsageTakesNewestTimeAcrossAggregators(t *testing.T) {
 	}
 }
 
-func TestAccessIsUnusedOnlyIfNoRecordCanBeMissing(t *testing.T) {
+func TestAccessIsReportedUnusedOnlyIfAuditLogIsComplete(t *testing.T) {
 	t.Parallel()
 	left := func(days int) func(*usageFixture) {
 		return func(m *usageFixture) {

@@ -56,7 +56,7 @@ func TestIneffectiveConditionWarningHasWorkingRemedy(t *testing.T) {
 	}
 }
 
-func TestRemedyDoesNotAffectOtherRequests(t *testing.T) {
+func TestSuggestedForbidPolicyDoesNotAffectOtherRequests(t *testing.T) {
 	t.Parallel()
 	yaml := withApp("ssh", "allow: [{groups: [okta/eng]}, {groups: [okta/eng], accounts: [root], mfa: 15m}]")
 	_, remedy, _ := strings.Cut(voidWarnings(compileMesh(t, yaml))[0], "overrides every allow: ")
@@ -127,7 +127,7 @@ func TestIneffectiveConditionWarningsUpdateOnRecompile(t *testing.T) {
 	}
 }
 
-func TestNeverTestReportsUnprovenCases(t *testing.T) {
+func TestInvariantCheckReportsCasesItCannotProve(t *testing.T) {
 	t.Parallel()
 	patterns := `context.http.path like "/a*x" && context.http.path like "/*b*y*"`
 	var many []string

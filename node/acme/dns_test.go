@@ -20,7 +20,7 @@ import (
 // tsigKey signs dynamic updates for the test's DNS server.
 const tsigKey = "bm90IGEgc2VjcmV0IGluIGEgdGVzdA=="
 
-func TestWildcardsAreVerifiedByDNS(t *testing.T) {
+func TestWildcardCertificateIsObtainedWithDNSChallenge(t *testing.T) {
 	tier.Long(t)
 
 	t.Setenv("PEBBLE_VA_NOSLEEP", "1")

@@ -93,7 +93,7 @@ func TestCertificateIsObtainedAfterCAOutage(t *testing.T) {
 	}
 }
 
-func TestExternalAccountBinding(t *testing.T) {
+func TestExternalAccountBindingWarnsUntilHMACKeyIsValid(t *testing.T) {
 	tier.Long(t)
 
 	const host, key = "app.example.org", "zWNDZM6eQGHWpSRTPal5eIUYFTu7EajVIoguysqZ9w-_"

@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-func TestBareGroups(t *testing.T) {
+func TestBareGroupsStripsProviderPrefixAndOmitsAmbiguousNames(t *testing.T) {
 	t.Parallel()
 	for _, tc := range []struct {
 		provider     string

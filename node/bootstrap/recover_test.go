@@ -126,7 +126,7 @@ func TestRecoverKeepsRevocationsMadeWithoutQuorum(t *testing.T) {
 	}
 }
 
-func TestRecoverVerifiesHeldDenials(t *testing.T) {
+func TestRecoverAppliesOnlyValidLocallyStoredRevocations(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 

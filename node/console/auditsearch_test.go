@@ -9,7 +9,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestAuditPageCoversKeysRefusalsAndChanges(t *testing.T) {
+func TestAuditPageFiltersByKeyRefusalAndAdminChange(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 

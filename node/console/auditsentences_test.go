@@ -22,7 +22,7 @@ func recordLinkAfter(t *testing.T, page consolePage, text string) string {
 	return html.UnescapeString(link)
 }
 
-func TestAuditRowsAreSentencesWithFoldedFollowUps(t *testing.T) {
+func TestAuditRowsAreSentencesAndGroupFollowUpEventsUnderCause(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 

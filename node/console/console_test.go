@@ -301,7 +301,7 @@ func TestKeyPageShowsRotationProgressPerNode(t *testing.T) {
 	a.sees("/keys", "proxy private plant")
 }
 
-func TestKeyPageDoesNotCountNodeThatMissedOnlyTheRevocation(t *testing.T) {
+func TestKeyPageExcludesPartitionedNodeFromRevocationProgress(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -355,7 +355,7 @@ func TestKeyActionsApplyToAllKeysWithSameName(t *testing.T) {
 	a.sees("/keys/"+old, "edge revoked", "The revocation is in force on 1 of 1 node")
 }
 
-func TestSessionCreatedRightAfterPageLoadIsAnnounced(t *testing.T) {
+func TestEventStreamReportsSessionCreatedRightAfterPageLoad(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 

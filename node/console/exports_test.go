@@ -13,7 +13,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestConsoleWarnsAboutExports(t *testing.T) {
+func TestConsoleWarnsAboutNodeWithoutAuditExport(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 

@@ -68,7 +68,7 @@ func applicationInput(fields ...string) []string {
 		"provider", "dev", "group", "dev/finance")
 }
 
-func TestFormsAddApplications(t *testing.T) {
+func TestAddApplicationFormValidatesInputAndCreatesRoute(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -122,7 +122,7 @@ func TestFormsAddApplications(t *testing.T) {
 		formSays(t, http.StatusBadRequest, `id="accounts-error"`)
 }
 
-func TestFormsGrantRequireRevokeDeleteAndUndo(t *testing.T) {
+func TestRouteFormsChangeAccessDeleteRouteAndUndoDeletion(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 

@@ -138,7 +138,7 @@ func TestLongListsArePaginated(t *testing.T) {
 	}
 }
 
-func TestFollowerPagesSessionsAndFindsNewUsers(t *testing.T) {
+func TestFollowerPaginatesSessionsAndFindsNewUsers(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 

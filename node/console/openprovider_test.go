@@ -8,7 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-func TestPreviewWarnsAboutOpenProvider(t *testing.T) {
+func TestPreviewWarnsAboutProviderOpenToAnyAccount(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 

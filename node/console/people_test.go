@@ -55,7 +55,7 @@ func (a *consoleUser) blockMoreThanAPage(target iapmeshv1.RevokeTarget, prefix, 
 	}
 }
 
-func TestUserListSearchesAndPages(t *testing.T) {
+func TestUserListSupportsSearchAndPagination(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -78,7 +78,7 @@ func TestUserListSearchesAndPages(t *testing.T) {
 	}
 }
 
-func TestUserPageLinksAreFiltered(t *testing.T) {
+func TestUserPageLinksShowOnlyThatUsersData(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 

@@ -16,7 +16,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestProofPageShowsAcceptedLoss(t *testing.T) {
+func TestAuditVerificationPageShowsAcceptedRecordLoss(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -58,7 +58,7 @@ func TestProofPageShowsAcceptedLoss(t *testing.T) {
 	}
 }
 
-func TestProofPageReportsUnknownEndOfLog(t *testing.T) {
+func TestAuditVerificationPageReportsUnknownEndOfLog(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 

@@ -30,7 +30,7 @@ import (
 // Applications, the console and "iapmesh admin login" must handle each identity provider failure the same
 // way: they retry in the same cases, and an administrator can find the reason by the request ID on the
 // error page.
-func TestProviderFailuresAreHandledAlikeAtEverySignIn(t *testing.T) {
+func TestAppsConsoleAndCLIHandleProviderFailuresAlike(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 

@@ -28,7 +28,7 @@ import (
 // Browsers and the CLI connect from clientIP. Nodes that must not be mistaken for them connect from nodeIP.
 const clientIP, nodeIP = "127.0.0.1", "127.0.0.2"
 
-func TestEveryRefusedRPCIsRecordedOnce(t *testing.T) {
+func TestEveryDeniedRPCWritesOneAuditRecord(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -87,7 +87,7 @@ func TestEveryRefusedRPCIsRecordedOnce(t *testing.T) {
 	}
 }
 
-func TestConsoleRecordsRefusalsAndSources(t *testing.T) {
+func TestConsoleAuditsDeniedRequestsAndChangesWithClientIP(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 

@@ -10,7 +10,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestConsoleRecordsSearches(t *testing.T) {
+func TestConsoleAuditsSearchesAndExports(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -66,7 +66,7 @@ func TestConsoleRecordsSearches(t *testing.T) {
 	}
 }
 
-func TestBlockPageListsStoredProfiles(t *testing.T) {
+func TestBlockPageListsAdminProfilesThatStayValid(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 

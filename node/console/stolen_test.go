@@ -83,7 +83,7 @@ func trySuspendKey(t *testing.T, stolen *identity.Identity, at *nodetest.Region,
 	return err
 }
 
-func TestStolenProxyCannotActAsAdministrator(t *testing.T) {
+func TestCompromisedProxyCannotActAsAdministrator(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -137,7 +137,7 @@ func TestStolenProxyCannotActAsAdministrator(t *testing.T) {
 	}
 }
 
-func TestStolenProxyCannotRenameAdministrators(t *testing.T) {
+func TestCompromisedProxyCannotForgeAdministratorEmail(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 

@@ -12,7 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-func TestRouteTrafficMatchesResponses(t *testing.T) {
+func TestRoutePageTrafficCountsMatchActualResponses(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 

@@ -8,7 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-func TestConsoleSupportsUsernames(t *testing.T) {
+func TestConsoleShowsAndValidatesUsernameHeaders(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 

@@ -51,7 +51,7 @@ func (w *fixture) absentSites(names ...string) (sites []*joiner) {
 	return sites
 }
 
-func TestLongAbsenceRequiresFeatureOnAllNodes(t *testing.T) {
+func TestLongOfflinePeriodRequiresFeatureOnAllNodes(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	w.runs(w.firstNode, feature.All().Names())
@@ -70,7 +70,7 @@ func TestLongAbsenceRequiresFeatureOnAllNodes(t *testing.T) {
 	}
 }
 
-func TestOnlyTrustedProxiesCanReturnAfter90Days(t *testing.T) {
+func TestOnlyTrustedProxiesCanRenewAfter90DaysOffline(t *testing.T) {
 	t.Parallel()
 	const returned = iapmeshv1.WarningKind_WARNING_KIND_RETURNED_NODES
 	w := start(t)
@@ -128,7 +128,7 @@ func TestOnlyTrustedProxiesCanReturnAfter90Days(t *testing.T) {
 	w.awaitWarningOfKind(returned, "")
 }
 
-func TestAbsenceCountdownContinuesAcrossLeaders(t *testing.T) {
+func TestOfflineProxyRemovalDeadlineSurvivesLeaderChange(t *testing.T) {
 	t.Parallel()
 	const silent = iapmeshv1.WarningKind_WARNING_KIND_NODE_SILENT
 	w := newFixture(t)
@@ -163,7 +163,7 @@ func TestAbsenceCountdownContinuesAcrossLeaders(t *testing.T) {
 	}
 }
 
-func TestRolloutAndKeyCleanupDoNotWaitForAbsentNode(t *testing.T) {
+func TestRolloutAndKeyCleanupDoNotWaitForOfflineNode(t *testing.T) {
 	t.Parallel()
 	w := startNext(t)
 	site := w.absentSites("plant-1")[0]
@@ -191,7 +191,7 @@ func TestRolloutAndKeyCleanupDoNotWaitForAbsentNode(t *testing.T) {
 	})
 }
 
-func TestReportsWithoutRenewalDoNotExtendAbsence(t *testing.T) {
+func TestReportsWithoutCertificateRenewalDoNotDelayNodeRemoval(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	w.runs(w.firstNode, feature.All().Names())
@@ -206,7 +206,7 @@ func TestReportsWithoutRenewalDoNotExtendAbsence(t *testing.T) {
 	}
 }
 
-func TestAbsenceSurvivesReleaseAndRestore(t *testing.T) {
+func TestOfflineProxyStaysExpiredAfterQuarantineReleaseOrRestore(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	w.runs(w.firstNode, feature.All().Names())

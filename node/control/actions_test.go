@@ -101,7 +101,7 @@ func TestChangeWithoutAuditActionIsRejected(t *testing.T) {
 
 // A rejected record uses no space in the log. If its action were still admitted, the action could be
 // repeated without limit.
-func TestGrantIsRefusedIfItsRecordFitsOnlyWithoutRevision(t *testing.T) {
+func TestChangeIsRefusedIfRevisionMakesAuditRecordTooLong(t *testing.T) {
 	t.Parallel()
 	w := newFixture(t)
 	log := w.withFullLog()
@@ -149,7 +149,7 @@ func TestChangeAndAuditRecordAreAtomicAcrossLeaderFailure(t *testing.T) {
 	}
 }
 
-func TestPendingRecordIsWrittenOnceDespiteFailedDeletes(t *testing.T) {
+func TestPendingAuditRecordIsWrittenOnceDespiteFailedDeletes(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	var failures atomic.Int64
@@ -167,7 +167,7 @@ func TestPendingRecordIsWrittenOnceDespiteFailedDeletes(t *testing.T) {
 	}
 }
 
-func TestApplyIsRecordedBeforeProvidersAreChecked(t *testing.T) {
+func TestApplyIsAuditedBeforeProvidersAreChecked(t *testing.T) {
 	t.Parallel()
 	w := newFixture(t)
 	records := -1
@@ -185,7 +185,7 @@ func TestApplyIsRecordedBeforeProvidersAreChecked(t *testing.T) {
 	}
 }
 
-func TestDelayedRecordKeepsItsTimeAndRevision(t *testing.T) {
+func TestDelayedAuditRecordKeepsItsTimeAndRevision(t *testing.T) {
 	t.Parallel()
 	w := newFixture(t)
 	log := w.withFullLog()
@@ -218,7 +218,7 @@ func TestDelayedRecordKeepsItsTimeAndRevision(t *testing.T) {
 	w.eventually("the status no longer warns about the spool", func() bool { return !warns("spool") })
 }
 
-func TestTooManyPendingRecordsBecomeGap(t *testing.T) {
+func TestExcessPendingAuditRecordsAreLoggedAsGap(t *testing.T) {
 	t.Parallel()
 	for by, repeated := range map[string]string{"node/px": "revoke.session", "admin/script": "apply"} {
 		t.Run(repeated, func(t *testing.T) {
@@ -274,7 +274,7 @@ func (w *fixture) floodPending(times int, r audit.Record) {
 	}
 }
 
-func TestDamagedOrRejectedRecordBecomesGap(t *testing.T) {
+func TestDamagedOrRejectedAuditRecordIsLoggedAsGap(t *testing.T) {
 	t.Parallel()
 	w := newFixture(t)
 	log := w.withFullLog()
@@ -288,7 +288,7 @@ func TestDamagedOrRejectedRecordBecomesGap(t *testing.T) {
 	}
 }
 
-func TestAuditRecordFitsWithLargestChange(t *testing.T) {
+func TestAuditRecordOfLargestApplyIsNotTruncated(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	_, err := w.Act(t.Context(), "change", func(t *txn.Tx) error {
@@ -387,7 +387,7 @@ func TestCertificateIsStoredAndRecordedDespiteFullAuditLog(t *testing.T) {
 	}
 }
 
-func TestMultiCommitActionHasOneRecordOfCompletedWork(t *testing.T) {
+func TestPartlyFailedActionWritesOneAuditRecordOfCompletedWork(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	w.engine.setCommitHook(func(c store.Txn) (bool, error) {

@@ -36,7 +36,7 @@ func (e *fakeVoters) silence(id string, d time.Duration) {
 	e.members[id] = v
 }
 
-func TestNodeRecordsFollowReportedAddresses(t *testing.T) {
+func TestLeaderStoresReportedAddressChangesWithRateLimit(t *testing.T) {
 	t.Parallel()
 	w := newFixture(t)
 	e := &fakeVoters{members: map[string]rollout.Voter{}}

@@ -22,7 +22,7 @@ func adminRequest(t testing.TB, name string) *iapmeshv1.IssueAdminRequest {
 	return &iapmeshv1.IssueAdminRequest{Name: name, Csr: csr}
 }
 
-func TestIssueAndRevokeAdministrators(t *testing.T) {
+func TestAdministratorCanBeIssuedIdempotentlyAndRevoked(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 

@@ -419,7 +419,7 @@ func TestConcurrentJoinsRespectMaxActiveAndUniqueNames(t *testing.T) {
 	}
 }
 
-func TestUnconfirmedJoinReturnsKeyUse(t *testing.T) {
+func TestJoinThatIsNeverConfirmedDoesNotConsumeKeyUse(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	secret := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.MaxUses = proto.Uint32(1) })
@@ -442,7 +442,7 @@ func TestUnconfirmedJoinReturnsKeyUse(t *testing.T) {
 	w.joined(secret, "web-1", "eu-west") // the use and the name are free again
 }
 
-func TestNodeConfirmsRenewsAndLeaves(t *testing.T) {
+func TestNodeCanConfirmJoinRenewCertificateAndLeave(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	j := w.joined(w.boot, "web-1", "eu-west")

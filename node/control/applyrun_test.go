@@ -43,7 +43,7 @@ func (w *editorWorld) duringReview(f func(review int)) (reviews *int) {
 	return reviews
 }
 
-func TestReviewDoesNotHoldWriteLock(t *testing.T) {
+func TestApplyReviewDoesNotHoldWriteLock(t *testing.T) {
 	t.Parallel()
 	w := startEditor(t)
 	reviews := w.duringReview(func(int) {})

@@ -61,7 +61,7 @@ func (w *requestFixture) revokes(req *iapmeshv1.RevokeRequest) {
 	must.Do(w.t, errOf(w.Provision.Revoke(w.t.Context(), "admin/ana", req)))
 }
 
-func TestApprovalCannotBeRepeatedAfterMembershipEnds(t *testing.T) {
+func TestAccessRequestCannotBeReapprovedAfterMembershipEnds(t *testing.T) {
 	t.Parallel()
 	for name, end := range map[string]func(w *requestFixture, id string){
 		"its time is over": func(w *requestFixture, _ string) { w.clock.advance(time.Minute) },
@@ -139,7 +139,7 @@ func (l olderLeader) Invoke(_ context.Context, _ string, in, _ any, _ ...grpc.Ca
 	return l.w.answer(req.Token, req.Id, req.State)
 }
 
-func TestOlderLeaderRejectsShortenedGrant(t *testing.T) {
+func TestOlderLeaderRejectsApprovalWithShorterDuration(t *testing.T) {
 	t.Parallel()
 	w := startRequests(t)
 	proxy := grants.Client{Link: olderLeader{w: w}, Views: w.Source}
@@ -168,7 +168,7 @@ func TestExtensionAddsTimeToEndOfMembership(t *testing.T) {
 	w.wantMemberFor("the extensions keep no time of an approval that may be forged", 0)
 }
 
-func TestAccountWithSameEmailCannotApprove(t *testing.T) {
+func TestAccountWithRequestersEmailCannotApprove(t *testing.T) {
 	t.Parallel()
 	w := startRequests(t)
 	w.applies("{kind: IdentityProvider, name: other, oidc: {issuer: \"https://other.example\", client_id: iapmesh}}\n---\n" +

@@ -79,7 +79,7 @@ func TestAuditLogEndSurvivesLeaderChange(t *testing.T) {
 	}
 }
 
-func TestCloseAuditLogRequiresDepartedNodeAndLaterEnd(t *testing.T) {
+func TestCloseAuditLogRejectsActiveNodeOrEarlierEndPosition(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	px := w.joined(w.boot, "px", "eu-west")
@@ -120,7 +120,7 @@ func TestCloseAuditLogRequiresDepartedNodeAndLaterEnd(t *testing.T) {
 	wantKind(t, "a revoked node", closeAt(6, 1), fault.Conflict, "has not left")
 }
 
-func TestDeletedNodeCannotRetractReportedLogEnd(t *testing.T) {
+func TestDeletedNodeCannotLowerReportedAuditLogSize(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	px := w.joined(w.boot, "px", "eu-west")
@@ -143,7 +143,7 @@ func TestDeletedNodeCannotRetractReportedLogEnd(t *testing.T) {
 	}
 }
 
-func TestClosingLogConfirmsAutoRemovedProxy(t *testing.T) {
+func TestClosingAuditLogRemovesProxyFromUnconfirmedList(t *testing.T) {
 	t.Parallel()
 	c := startChurn(t)
 	c.enable(feature.FormerNodes)

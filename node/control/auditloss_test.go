@@ -26,7 +26,7 @@ func (s *lossService) RegisterService(desc *grpc.ServiceDesc, impl any) {
 	}
 }
 
-func TestAcceptedLossIsStoredAndRecorded(t *testing.T) {
+func TestAcceptedAuditLogLossIsStoredAndAudited(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	before := w.source.Load().FeaturesInUse()

@@ -12,7 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-func TestStaleBaseIsAcceptedOnlyAfterChangesFromSameExport(t *testing.T) {
+func TestStaleApplyConflictsUnlessChangesCameFromSameExport(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	must.Do(t, errOf2(w.Apply(t.Context(), "admin/ana", apply(t, zones("a", "b", "c", "other")))))

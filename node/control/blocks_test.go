@@ -24,7 +24,7 @@ func TestUnblockingServiceKeepsOldTokensRevoked(t *testing.T) {
 	}
 }
 
-func TestApplyWarnsOfBlocksUnderAnotherProviderName(t *testing.T) {
+func TestApplyWarnsOfBlockedUsersWhenIssuerGetsNewProviderName(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	same, other := httptest.NewTLSServer(http.NotFoundHandler()), httptest.NewTLSServer(http.NotFoundHandler())
@@ -55,7 +55,7 @@ func TestApplyWarnsOfBlocksUnderAnotherProviderName(t *testing.T) {
 	}
 }
 
-func TestRenameWarnsThatBlocksKeepOldName(t *testing.T) {
+func TestRenamingBlockedServiceWarnsThatNewNameIsNotBlocked(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	const service = "kind: Service\ntokens: [{issuer: 'https://ci.example.com', claims: {sub: a}}]\nname: "

@@ -27,7 +27,7 @@ func (w *fixture) call(node, method string, answer error) error {
 
 // Every RPC that nodes may call needs a row in rpctable that sets its limit. An RPC without a row is
 // refused.
-func TestEveryNodeRPCHasLimit(t *testing.T) {
+func TestEveryNodeRPCHasRateLimit(t *testing.T) {
 	t.Parallel()
 	w := newFixture(t)
 	var calls []string

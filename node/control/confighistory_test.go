@@ -142,7 +142,7 @@ func titledRoute(name, title string) string {
 		"allow: [{anyone: true}]\ntitle: %q\n", name, title)
 }
 
-func TestHistoryMatchesAuditRecord(t *testing.T) {
+func TestConfigHistoryEntryMatchesItsAuditRecord(t *testing.T) {
 	t.Parallel()
 	w := startHistory(t)
 	w.wantHistory(w.list().Changes)
@@ -170,7 +170,7 @@ func TestHistoryMatchesAuditRecord(t *testing.T) {
 	}
 }
 
-func TestHistoryPagesAreStableAndFiltered(t *testing.T) {
+func TestConfigHistoryHasStablePaginationAndFilters(t *testing.T) {
 	t.Parallel()
 	w := startHistory(t)
 	var want []store.Revision
@@ -242,7 +242,7 @@ func TestUndoingChangesInReverseRestoresEachDigest(t *testing.T) {
 	}
 }
 
-func TestHistoryDistinguishesRepeatedConfigurations(t *testing.T) {
+func TestConfigHistoryKeepsSeparateEntriesForIdenticalConfigs(t *testing.T) {
 	t.Parallel()
 	w := startHistory(t)
 	a, b := w.set(titledRoute("r", "A")), w.set(titledRoute("r", "B"))
@@ -280,7 +280,7 @@ func TestUndoNeverOverwritesLaterChange(t *testing.T) {
 	}
 }
 
-func TestHistoryShowsRestores(t *testing.T) {
+func TestSnapshotRestoreAppearsInConfigHistoryAndCanBeUndone(t *testing.T) {
 	t.Parallel()
 	w := startHistory(t)
 	unconfigured := w.saveSnapshot()
@@ -303,7 +303,7 @@ func TestHistoryShowsRestores(t *testing.T) {
 	}
 }
 
-func TestHistoryKeepsRevisionsInNewStore(t *testing.T) {
+func TestConfigHistorySurvivesStoreMigrationAndRecovery(t *testing.T) {
 	t.Parallel()
 	w := startHistory(t)
 	check := func(when string) {
@@ -325,7 +325,7 @@ func TestHistoryKeepsRevisionsInNewStore(t *testing.T) {
 	check("after a restore")
 }
 
-func TestHistoryEndsAtMissingOrDamagedRecord(t *testing.T) {
+func TestConfigHistoryEndsAtMissingOrDamagedRecord(t *testing.T) {
 	t.Parallel()
 	damaged := func(spoil func(record []byte) []byte) func(*historyWorld) store.Revision {
 		return func(w *historyWorld) store.Revision {

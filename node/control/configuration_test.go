@@ -65,7 +65,7 @@ func (w *fixture) blobs() int {
 const app = "---\nkind: Route\nname: app\nhosts: [app.example.com]\nzone: inner\nupstreams: [{url: " +
 	"'http://127.0.0.1:1'}]\nallow: [{anyone: true}]\n"
 
-func TestApplyAndDelete(t *testing.T) {
+func TestApplyAndDeleteUpdateConfigUnlessDryRunOrUnchanged(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 

@@ -141,7 +141,7 @@ func TestRetiredCAIsPrunedOnceNothingDependsOnIt(t *testing.T) {
 		func() bool { return len(w.auditLog.with(audit.KindRotation, "action", "ca.prune")) == 1 })
 }
 
-func TestCARotationIsRefusedAtMaxAuthorities(t *testing.T) {
+func TestCARotationIsRefusedAtMaximumNumberOfCAs(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	for n := range keyring.MaxAuthorities - 1 {
@@ -194,7 +194,7 @@ func (w *fixture) settings(field string) {
 	must.Do(w.t, errOf2(w.Apply(w.t.Context(), "admin/ana", apply(w.t, yaml))))
 }
 
-func TestGroupKeyRotationKeepsSecrets(t *testing.T) {
+func TestGroupKeyRotationReencryptsSecrets(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	web := w.joined(w.boot, "web-1", "eu-west")

@@ -28,7 +28,7 @@ func (w *fixture) gossipReport(n *keyring.Node, missed ...*keyring.Node) *iapmes
 	return r
 }
 
-func TestGossipDistinguishesCutOffNodeFromDownNode(t *testing.T) {
+func TestGossipDistinguishesPartitionedNodeFromDownNode(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	w.clock.advance(time.Minute)
@@ -152,7 +152,7 @@ func TestGossipWarningNamesIsolatedNodes(t *testing.T) {
 	}
 }
 
-func TestDuplicateAddressWarnings(t *testing.T) {
+func TestLeaderWarnsWhenTwoNodesAdvertiseSameAddress(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	control := []keyring.Role{keyring.RoleControl}

@@ -7,7 +7,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/signin/offline"
 )
 
-func TestControlNodeRollbackInvalidatesOfflineBindings(t *testing.T) {
+func TestControlNodeDowngradeInvalidatesOfflineSignInTracking(t *testing.T) {
 	t.Parallel()
 	w := newFixture(t)
 	defer w.lead(w.Controller)()

@@ -114,7 +114,7 @@ func TestDeltaCRLSurvivesFailuresUntilBaseSupersedesIt(t *testing.T) {
 	w.wantRevoked(4)
 }
 
-func TestUnusableDeltaCRLWarnsAndLocksNobodyOut(t *testing.T) {
+func TestUnusableDeltaCRLWarnsWithoutBlockingValidDevices(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		freshest []string
@@ -170,7 +170,7 @@ func TestCRLURLsMustIncludeBaseOfDeltaCRL(t *testing.T) {
 	w.wantWarning()
 }
 
-func TestDeltaCRLIsLearnedOnlyFromVerifiedCertificates(t *testing.T) {
+func TestDeltaCRLURLIsTakenOnlyFromVerifiedCertificates(t *testing.T) {
 	t.Parallel()
 	w := startPKI(t, listURL)
 	w.lists[listURL] = w.sign(crl{number: 1})

@@ -112,7 +112,7 @@ func TestDeadControlNodeIsDemotedFirst(t *testing.T) {
 
 // A node that has just stopped still counts as live. If it became a voter, the mesh could not commit
 // anything.
-func TestJustStoppedNodeDoesNotBecomeVoter(t *testing.T) {
+func TestRecentlyStoppedNodeIsNotPromotedToVoter(t *testing.T) {
 	t.Parallel()
 	w := startVoters(t, 2)
 	must.Do(t, errOf2(w.server(callerIs(w.others[0]), nil).Leave(t.Context(), &iapmeshv1.LeaveRequest{})))

@@ -62,7 +62,7 @@ func (w *fixture) refusesDevice(id string, minted revision.Revision) bool {
 	return w.view().Keyring.RevocationOf(who, "sid", minted) != nil
 }
 
-func TestDeviceRevocationBlockAndLift(t *testing.T) {
+func TestDeviceRevocationEndsOldSessionsAndBlockRefusesNewOnes(t *testing.T) {
 	t.Parallel()
 	w := startRegions(t)
 	w.addLaptops()
@@ -294,7 +294,7 @@ func TestCRLIsFetchedAndEnforced(t *testing.T) {
 	}
 }
 
-func TestCRLIsNeverReplacedByOlderOrForeignList(t *testing.T) {
+func TestCRLIsNeverReplacedByOlderCRLOrOneFromAnotherCA(t *testing.T) {
 	t.Parallel()
 	w := startPKI(t, listURL)
 	olderDate := w.publish(9)

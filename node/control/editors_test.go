@@ -163,7 +163,7 @@ func warnsWith(resp *v1.ApplyResponse, code string) bool {
 	return slices.ContainsFunc(resp.Findings, func(f *v1.Finding) bool { return f.Code == code })
 }
 
-func TestEditorWritesOnlyWithinBounds(t *testing.T) {
+func TestEditorCanChangeOnlyRoutesWithinZoneRestrictions(t *testing.T) {
 	t.Parallel()
 	w := startEditor(t)
 	tagged := shopRoute("web", allowAll+", tags: {a: b}")
@@ -218,7 +218,7 @@ func TestOnlyUpgradedMeshIsWarnedAboutOldCLIs(t *testing.T) {
 	}
 }
 
-func TestEditorMetadataIsLimited(t *testing.T) {
+func TestEditorApplyRejectsInvalidSourceOrExportMetadata(t *testing.T) {
 	t.Parallel()
 	w := startEditor(t)
 
@@ -270,7 +270,7 @@ func TestEditorLosingRightsMidRequestIsRefused(t *testing.T) {
 	}
 }
 
-func TestEditorCannotStartUsingLaterFeature(t *testing.T) {
+func TestEditorCannotBeFirstToUseNewFeature(t *testing.T) {
 	t.Parallel()
 	w := startEditor(t)
 	route := shopRoute("web", allowAll+", icon: S")
@@ -280,7 +280,7 @@ func TestEditorCannotStartUsingLaterFeature(t *testing.T) {
 	must.Get(w.applies(route))
 }
 
-func TestEditorCannotInterruptOutsideSessions(t *testing.T) {
+func TestEditorCannotInterruptSessionsOnRoutesOutsideZone(t *testing.T) {
 	t.Parallel()
 	w := startEditor(t)
 	w.ownerApplies(outsideRoute(allowAll + ", deny: [{groups: [sso/interns]}], assertion: {groups: all}"))
@@ -297,7 +297,7 @@ func TestEditorCannotInterruptOutsideSessions(t *testing.T) {
 	}
 }
 
-func TestEditorCannotBreakSelectorCoverage(t *testing.T) {
+func TestEditorCannotAddRouteOutsideProxyRouteSelector(t *testing.T) {
 	t.Parallel()
 	w := startEditor(t)
 	proxy := newJoiner(t, w.issue(func(r *v1.IssueKeyRequest) { r.RouteSelector = "wiki,shop.api" }), "px", "eu-west")
@@ -309,7 +309,7 @@ func TestEditorCannotBreakSelectorCoverage(t *testing.T) {
 	w.wantOutOfBounds(errOf2(w.applies(shopRoute("web", allowAll))), "route selector")
 }
 
-func TestEditorCannotUseAuditReserve(t *testing.T) {
+func TestEditorCannotDeleteRouteWhenAuditLogIsFull(t *testing.T) {
 	t.Parallel()
 	w := startEditor(t)
 	must.Get(w.applies(shopRoute("web", allowAll)))
@@ -318,7 +318,7 @@ func TestEditorCannotUseAuditReserve(t *testing.T) {
 	wantKind(t, "delete", errOf2(w.deletes("shop.web")), fault.Exhausted, "audit record")
 }
 
-func TestEditorSeesNoUsersKeysOrOutsideFindings(t *testing.T) {
+func TestEditorSeesNoUsersKeysOrFindingsOutsideZone(t *testing.T) {
 	t.Parallel()
 	w := startEditor(t)
 	w.KnownUsers = func(context.Context) ([]identity.Identity, error) {
@@ -372,7 +372,7 @@ func TestEditorSeesNoRequestHeaderValues(t *testing.T) {
 		"placeholder")
 }
 
-func TestEditorServiceHasItsOwnHistory(t *testing.T) {
+func TestEditorServiceIsWarnedOnlyOfRevertsOnRoutesItApplied(t *testing.T) {
 	t.Parallel()
 	w := startEditor(t)
 	route := shopRoute("web", allowAll)
@@ -406,7 +406,7 @@ func TestEditorCannotMakeLeaderContactProvider(t *testing.T) {
 	}
 }
 
-func TestEditorQuotaCountsSkippedDeletions(t *testing.T) {
+func TestSkippedDeletionDoesNotFreeEditorRouteQuota(t *testing.T) {
 	t.Parallel()
 	w := startEditor(t)
 	w.ownerApplies(strings.Replace(shopZone, "public: true", "max_routes: 1", 1))
@@ -437,7 +437,7 @@ func TestEditorCannotRouteToMeshNode(t *testing.T) {
 	w.wantOutOfBounds(errOf2(w.previews(route)), "mesh node")
 }
 
-func TestEditorsWaitForEachOtherButOwnersDoNot(t *testing.T) {
+func TestEditorAppliesAreSerializedWithoutBlockingOwners(t *testing.T) {
 	t.Parallel()
 	w := startEditor(t)
 	w.ownerApplies(settingsWith("viewers"))
@@ -462,7 +462,7 @@ func TestEditorsWaitForEachOtherButOwnersDoNot(t *testing.T) {
 	must.Get(w.applies(route))
 }
 
-func TestEditorCannotAddSharedCaching(t *testing.T) {
+func TestEditorCannotMakeRoutePubliclyCacheableIfZoneForbidsIt(t *testing.T) {
 	t.Parallel()
 	w := startEditor(t)
 	const cached = allowAll + ", response_headers: {Cache-Control: public}"

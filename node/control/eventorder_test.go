@@ -42,7 +42,7 @@ func TestRevocationReplacesKeysWithFutureTimestamps(t *testing.T) {
 }
 
 // A provisioning key keeps the time of its first revocation, which in this test is before the node leaves.
-func TestStrongerCascadeEndsGraceOfLaterDeparture(t *testing.T) {
+func TestRevokingKeyAgainWithQuarantineEndsDepartureGracePeriod(t *testing.T) {
 	t.Parallel()
 	for name, wait := range map[string]func(*fixture, *joiner){
 		"before the rotation": func(*fixture, *joiner) {},

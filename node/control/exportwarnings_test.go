@@ -84,7 +84,7 @@ func (w exportWorld) preview(name string) []*iapmeshv1.Finding {
 	return must.Get(w.Provision.PreviewNodeRevocation(w.t.Context(), req)).Blast.Findings
 }
 
-func TestStatusWarnsAboutMissingExport(t *testing.T) {
+func TestStatusWarnsAboutMissingAuditExport(t *testing.T) {
 	t.Parallel()
 	w := startExportWorld(t)
 	w.reports("a", withExports("siem"))
@@ -124,7 +124,7 @@ func TestStatusWarnsAboutMissingExport(t *testing.T) {
 	w.wantExportWarnings("the aggregators with exports are down", missing+"a lacks the audit export siem-eu")
 }
 
-func TestStatusWarnsAboutStalledExport(t *testing.T) {
+func TestStatusWarnsAboutStalledAuditExport(t *testing.T) {
 	t.Parallel()
 	w := startExportWorld(t)
 	since := timestamppb.New(time.Date(2026, 5, 1, 12, 0, 0, 0, time.UTC))
@@ -149,7 +149,7 @@ func TestStatusWarnsAboutStalledExport(t *testing.T) {
 	w.wantExportWarnings("the aggregator is down")
 }
 
-func TestRemovalWarnsAboutUnexportedRecords(t *testing.T) {
+func TestNodeRemovalWarnsAboutUnexportedAuditRecords(t *testing.T) {
 	t.Parallel()
 	w := startExportWorld(t)
 	const unexported = "unexported_records: aggregator a "
@@ -185,7 +185,7 @@ func TestRemovalWarnsAboutUnexportedRecords(t *testing.T) {
 	w.wantFindings("a second removal", must.Get(w.Provision.RemoveNode(t.Context(), req)).Findings)
 }
 
-func TestRemovalWarnsWhenLastExporterLeaves(t *testing.T) {
+func TestNodeRemovalWarnsWhenLastAuditExporterLeaves(t *testing.T) {
 	t.Parallel()
 	w := startExportWorld(t)
 	w.reports("a", withExports("siem"))

@@ -12,7 +12,7 @@ import (
 
 // The name of a removed node can be reused, so an action by name must reach the intended node or fail as
 // ambiguous, and never pick whichever record comes first.
-func TestActionByNodeNameIsUnambiguous(t *testing.T) {
+func TestActionByReusedNodeNameFindsIntendedNodeOrFails(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	var left []*joiner

@@ -87,7 +87,7 @@ func TestSilentNodeWarningCountsDownToRemoval(t *testing.T) {
 	})
 }
 
-func TestOnlyUnexpectedGossipGapsCauseWarnings(t *testing.T) {
+func TestGossipFailureWarnsOnlyIfNodesShouldReachEachOther(t *testing.T) {
 	t.Parallel()
 	const gossip = iapmeshv1.WarningKind_WARNING_KIND_GOSSIP
 	type change func(a, b *keyring.Node, ofA, ofB *iapmeshv1.NodeReport)
@@ -151,7 +151,7 @@ func TestOnlyUnexpectedGossipGapsCauseWarnings(t *testing.T) {
 	}
 }
 
-func TestReviewRepeatsApplyWarnings(t *testing.T) {
+func TestConfigReviewReturnsSameWarningsAsApply(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	w.KnownUsers = func(context.Context) ([]identity.Identity, error) {

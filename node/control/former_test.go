@@ -323,7 +323,7 @@ func (a *autoscaling) sizes() (all int, byKind map[string]int) {
 	return all, byKind
 }
 
-func TestProxyStateDoesNotGrowWithDepartures(t *testing.T) {
+func TestProxyStateSizeStaysBoundedAsNodesLeave(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 

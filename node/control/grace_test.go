@@ -167,7 +167,7 @@ func (w *fixture) hasEarlierSecrets() bool {
 	return w.view().Keyring.Secrets[keyring.GroupProxies+"/"+grace.ListName(keyring.SecretHandoff)] != nil
 }
 
-func TestGracePeriodsForSignInsAndCookies(t *testing.T) {
+func TestOldSecretDecryptsSignInsAndCookiesOnlyDuringGracePeriods(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	w.runs(w.firstNode, feature.All().Names())
@@ -210,7 +210,7 @@ func TestGracePeriodsForSignInsAndCookies(t *testing.T) {
 }
 
 // A node of release 0.3 knows only the current secret.
-func TestNewSecretEncryptsImmediatelyIfOlderNodeExists(t *testing.T) {
+func TestRotatedSecretIsUsedImmediatelyIfOlderNodeExists(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	j := w.joined(w.boot, "web-1", "eu-west")
@@ -253,7 +253,7 @@ func TestNewSecretIsUnreadableByDepartedNode(t *testing.T) {
 	}
 }
 
-func TestConstantDeparturesRotateHourlyAndRetireEachAssertionKey(t *testing.T) {
+func TestContinuousNodeChurnRotatesGroupAndAssertionKeysHourly(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	key, stays := w.issue(nil), w.firstNode
@@ -277,7 +277,7 @@ func TestConstantDeparturesRotateHourlyAndRetireEachAssertionKey(t *testing.T) {
 	}
 }
 
-func TestAnnouncedAssertionKeyActivatesAfterDepartureThenIsReplaced(t *testing.T) {
+func TestAssertionKeyKnownToDepartedProxyIsActivatedThenReplaced(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	j := w.joined(w.boot, "web-1", "us-east") // the only proxy of its region

@@ -14,7 +14,7 @@ import (
 )
 
 // After a restore of etcd, the leader's view has the lost denials, but the store does not.
-func TestHandInCommitsDenialsThatOnlyTheViewHas(t *testing.T) {
+func TestHandInCommitsRevocationsMissingFromRestoredStore(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	ctx := t.Context()

@@ -77,7 +77,7 @@ func TestApplyWarnsWhenResourceChangesManager(t *testing.T) {
 	}
 }
 
-func TestRenamedServiceGetsOneHandoverWarning(t *testing.T) {
+func TestRenamedServiceGetsOneResourceTakeoverWarning(t *testing.T) {
 	t.Parallel()
 	w := startWriters(t)
 	req := apply(t, zones("s", "t", "u", "v", "w", "x", "y"))
@@ -134,7 +134,7 @@ func TestProvenanceListsWhoAppliedResource(t *testing.T) {
 	}
 }
 
-func TestFilesDoNotTakeRouteFromIngressController(t *testing.T) {
+func TestApplyWarnsButLeavesRouteManagedByIngressController(t *testing.T) {
 	t.Parallel()
 	w := startWriters(t)
 	const name = "shop.k8s.web.abc"
@@ -162,7 +162,7 @@ func TestFilesDoNotTakeRouteFromIngressController(t *testing.T) {
 }
 
 // TestApplyWarnsAboutChangesThatItReverts covers reverts by a person.
-func TestScriptIsWarnedOfInheritedRevertButNotRefused(t *testing.T) {
+func TestApplyWarnsOfRevertingChangeMadeSinceAnotherServiceApplied(t *testing.T) {
 	t.Parallel()
 	w := startWriters(t)
 	for _, by := range []string{"service/renamed", "admin/bob"} {

@@ -18,7 +18,7 @@ import (
 
 // An attacker can add thousands of nodes with a leaked key. That must not prevent the key from being
 // revoked.
-func TestRevocationWorksInHugeMesh(t *testing.T) {
+func TestKeyAndUserCanBeRevokedInMeshWithThousandsOfNodes(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 

@@ -8,7 +8,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestJoinKeyWarningOnlyForReusableKeysOfReportingNode(t *testing.T) {
+func TestJoinKeyWarningIsShownOnlyForReusableKeysOfReportingNode(t *testing.T) {
 	t.Parallel()
 	const kind = iapmeshv1.WarningKind_WARNING_KIND_JOIN_KEY
 	w := startRegions(t)

@@ -56,7 +56,7 @@ func (w *fixture) wantNodes(want keyring.NodeState, nodes ...*joiner) {
 	}
 }
 
-func TestRevokeByNameCoversRotationChain(t *testing.T) {
+func TestRevokeKeyByNameRevokesWholeRotationChain(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	retired := w.scheduled("edge")
@@ -110,7 +110,7 @@ func TestRevokeByNameKeepsEarlierRevocations(t *testing.T) {
 	}
 }
 
-func TestRevokeByNameAfterReuse(t *testing.T) {
+func TestRevokeKeyByReusedNameSkipsEarlierRevokedChain(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	unrelated := w.joined(w.scheduled("edge"), "unrelated", "eu-west")
@@ -132,7 +132,7 @@ func TestRevokeByNameAfterReuse(t *testing.T) {
 	w.wantNodes(keyring.NodeActive, unrelated)
 }
 
-func TestSuspendByNameAndUndo(t *testing.T) {
+func TestSuspendAndResumeKeyByNameApplyToWholeRotationChain(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	retired := w.scheduled("edge")
@@ -161,7 +161,7 @@ func TestSuspendByNameAndUndo(t *testing.T) {
 	w.wantKeys(keyring.KeyRevoked, pending)
 }
 
-func TestRevokeByNameWithChainLongerThanCommit(t *testing.T) {
+func TestRevokeKeyByNameRevokesChainTooLongForOneCommit(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	keys := []keyring.ProvisioningSecret{w.scheduled("edge")}
@@ -188,7 +188,7 @@ func TestRevokeByNameWithChainLongerThanCommit(t *testing.T) {
 	}
 }
 
-func TestRevokeByNameRacesWithRotation(t *testing.T) {
+func TestRevokeKeyByNameAlsoRevokesConcurrentlyCreatedSuccessor(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	for range 8 {

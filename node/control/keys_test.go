@@ -17,7 +17,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestIssueAndRotateProvisioningKey(t *testing.T) {
+func TestRotatedProvisioningKeyAdmitsNodesUntilGracePeriodEnds(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	secret := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.Name = "fleet" })
@@ -228,7 +228,7 @@ func TestRevokeKeyCascadeSpansSeveralCommits(t *testing.T) {
 	}
 }
 
-func TestRevocationOfLeaderOrQuorumIsDenied(t *testing.T) {
+func TestRevocationThatRemovesLeaderOrBreaksQuorumIsDenied(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 
@@ -443,7 +443,7 @@ func TestOldSessionKeyVerifiesUntilHolderSeesRotation(t *testing.T) {
 	})
 }
 
-func TestAssertionKeysRotate(t *testing.T) {
+func TestAssertionKeyRotationWaitsForJWKSCacheThenDeletesOldKey(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	first := w.view().Keyring.ActiveAssertionKey("eu-west", "")

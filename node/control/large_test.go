@@ -23,7 +23,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestApplyRuleWithTenThousandEmails(t *testing.T) {
+func TestApplyAcceptsRuleWithTenThousandEmails(t *testing.T) {
 	tier.LongWithoutRace(t)
 
 	t.Parallel()

@@ -105,7 +105,7 @@ func (f *busyFleet) wantRecorded(node int) {
 
 func everyProxyReports(int) bool { return true }
 
-func TestLateReportsCauseFewCommits(t *testing.T) {
+func TestOverdueNodeReportsCauseFewCommits(t *testing.T) {
 	t.Parallel()
 	const nodes, gone = 400, 3
 	for name, tc := range map[string]struct {
@@ -146,7 +146,7 @@ func TestLateReportsCauseFewCommits(t *testing.T) {
 	}
 }
 
-func TestOneLateNodeIsRecordedAtOnce(t *testing.T) {
+func TestAuditLogEndOfSingleOverdueNodeIsStoredImmediately(t *testing.T) {
 	t.Parallel()
 	f := newBusyFleet(t, 30)
 	f.runFor(time.Second, everyProxyReports)
@@ -157,7 +157,7 @@ func TestOneLateNodeIsRecordedAtOnce(t *testing.T) {
 	}
 }
 
-func TestLostRegionIsRecordedInFullBatches(t *testing.T) {
+func TestRegionOutageUpdatesNodeRecordsInFullBatches(t *testing.T) {
 	t.Parallel()
 	const nodes = 400
 	f := newBusyFleet(t, nodes)

@@ -90,7 +90,7 @@ func (w *fixture) lostDenials() map[string]string {
 }
 
 // Revocations in lost commits are applied again. Grants in lost commits are not.
-func TestLostCommitsRestoreDenialsButNotGrants(t *testing.T) {
+func TestLostCommitRecoveryReappliesRevocationsButNotGrants(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	ctx := t.Context()
@@ -201,7 +201,7 @@ func TestLostCommitsRestoreDenialsButNotGrants(t *testing.T) {
 }
 
 // A lost revocation applies to the last owner, whose profile may have leaked, but never removes the quorum.
-func TestLostDenialsRevokeTheLastOwnerButKeepQuorum(t *testing.T) {
+func TestRecoveredRevocationsApplyToLastOwnerButKeepQuorum(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	_, err := w.HandIn(t.Context(), w.firstNode.id(),
@@ -237,7 +237,7 @@ func TestLostDenialsRevokeTheLastOwnerButKeepQuorum(t *testing.T) {
 
 // The two histories start with the same commits. Later changes that the mesh made to those records, such as
 // lifting a block, are deliberate and must not be undone.
-func TestFindForgottenReturnsOnlyDivergedDenials(t *testing.T) {
+func TestFindForgottenReturnsOnlyDenialsAfterHistoriesDiverge(t *testing.T) {
 	t.Parallel()
 	at := time.Unix(1_700_000_000, 0).UTC()
 	block := func(user string, term, index uint64) store.Entry {

@@ -419,7 +419,7 @@ func TestSnapshotTakenDuringRotationRestoresAllSecrets(t *testing.T) {
 	w.wantInUse(feature.ManySecrets)
 }
 
-func TestSecretsAreLimitedInTotalSize(t *testing.T) {
+func TestTotalSizeOfSecretsIsLimited(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	w.runs(w.firstNode, feature.All().Names())

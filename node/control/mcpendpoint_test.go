@@ -67,7 +67,7 @@ func TestMCPRouteWithoutPathKeepsItsEndpointsWhenEdited(t *testing.T) {
 	}
 }
 
-func TestNewToolRuleWithoutPathWaitsForOlderNodes(t *testing.T) {
+func TestNewMCPToolRuleWithoutPathRequiresUpgradedNodes(t *testing.T) {
 	t.Parallel()
 	w, needed := startRegions(t), []string{feature.MCPEndpoints}
 	w.runs(w.joined(w.issue(nil), "px", "eu-west"), feature.Missing(feature.All().Names(), needed))

@@ -74,7 +74,7 @@ func TestNodesAreReboundToSuccessorKey(t *testing.T) {
 	})
 }
 
-func TestMaxActiveHoldsAcrossARotation(t *testing.T) {
+func TestMaxActiveLimitIsEnforcedAcrossKeyRotation(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	old := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.MaxActive = 1 })
@@ -134,7 +134,7 @@ func TestAdminCanRebindNodesOfRevokedKey(t *testing.T) {
 	wantKind(t, "again", w.rebind(a, good), fault.Conflict, "already")
 }
 
-func TestQuarantineAndRelease(t *testing.T) {
+func TestQuarantinedNodeLosesKeysUntilReleased(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	a := w.joined(w.boot, "a", "us-east")
@@ -201,7 +201,7 @@ func TestQuarantineAndRelease(t *testing.T) {
 
 func errOf[A, B any](_ A, _ B, err error) error { return err }
 
-func TestSilentNodeFreesSlotButItsTokensStayValid(t *testing.T) {
+func TestSilentNodeFreesMaxActiveSlotButItsTokensStayValid(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	key := w.issue(func(r *iapmeshv1.IssueKeyRequest) {

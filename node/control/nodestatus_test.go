@@ -77,7 +77,7 @@ func (w *fixture) wantOnlyShown(user string) {
 	}
 }
 
-func TestUnknownNodeIsReportedUntilItStops(t *testing.T) {
+func TestUnknownNodeIsListedAsUnconfirmedUntilItStops(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	young := w.lostNode("young")
@@ -126,7 +126,7 @@ func TestLeaderWithoutQuorumDoesNotStopUnknownNode(t *testing.T) {
 	}
 }
 
-func TestDenialsFromNodeNewerThanSnapshotAreAppliedOrListed(t *testing.T) {
+func TestRevocationsReportedByNodeNewerThanSnapshotAreAppliedOrListed(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	old, young := w.joined(w.boot, "old", "eu-west"), w.lostNode("young")
@@ -163,7 +163,7 @@ func TestDenialsFromNodeNewerThanSnapshotAreAppliedOrListed(t *testing.T) {
 	w.wantOnlyShown("dev/late")
 }
 
-func TestHoldOfEarlierRestoreIsNotShownAsRevocation(t *testing.T) {
+func TestQuarantineByEarlierRestoreIsNotListedAsRestoreProblem(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	held, suspect := w.joined(w.boot, "held", "eu-west"), w.joined(w.boot, "suspect", "eu-west")
@@ -211,7 +211,7 @@ func TestUnverifiedDenialReportsAreListedButNotApplied(t *testing.T) {
 	wantKind(t, "after the confirmation", stranger.report(0, true, w.blockOf("dev/late")), fault.Denied, "")
 }
 
-func TestRejoinRecordsOnlyProvedFormerIdentity(t *testing.T) {
+func TestRejoinRecordsFormerIdentityOnlyWithValidProof(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	own, foreign := w.issue(nil), w.issue(nil)

@@ -13,7 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-func TestOfflineRecoveryIgnoresOnlyTheOwnersExpiry(t *testing.T) {
+func TestOfflineRecoveryAcceptsExpiredOwnerButNotRevokedOrNonOwner(t *testing.T) {
 	t.Parallel()
 	w, key := start(t), newKey(t)
 	created := w.clock.now().Add(-2 * keyring.AdminLife)

@@ -15,7 +15,7 @@ func countOpenRoutes(warnings []string) int {
 	return strings.Count(strings.Join(warnings, "\n"), "is open to the public")
 }
 
-func TestOwnerIsWarnedOnceAboutOpenProvider(t *testing.T) {
+func TestOwnerIsWarnedOnceAboutProviderOpenToAnyAccount(t *testing.T) {
 	t.Parallel()
 	w := startEditor(t) // its route "wiki" allows every user of sso
 
@@ -32,7 +32,7 @@ func TestOwnerIsWarnedOnceAboutOpenProvider(t *testing.T) {
 	}
 }
 
-func TestDeletingForbidWarnsAboutOpenProvider(t *testing.T) {
+func TestDeletingForbidRuleWarnsAboutProviderOpenToAnyAccount(t *testing.T) {
 	t.Parallel()
 	w := startEditor(t)
 	w.ownerApplies(githubAsSSO, `{kind: Policy, name: members,
@@ -44,7 +44,7 @@ func TestDeletingForbidWarnsAboutOpenProvider(t *testing.T) {
 	}
 }
 
-func TestEditorIsWarnedAboutOpenProvider(t *testing.T) {
+func TestEditorIsWarnedAboutProviderOpenToAnyAccount(t *testing.T) {
 	t.Parallel()
 	w := startEditor(t)
 	w.ownerApplies(githubAsSSO)

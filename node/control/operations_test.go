@@ -266,7 +266,7 @@ func (w *fleet) addRevokedSessionKeys(j *joiner, count int) {
 
 // A node's state also changes when it confirms its join or expires. The cascade must not mistake that for a
 // release.
-func TestCascadeStopsNodesThatChangedStateWithoutRelease(t *testing.T) {
+func TestCascadeDoesNotMistakeNodeStateChangeForQuarantineRelease(t *testing.T) {
 	t.Parallel()
 	w := newFleet(t)
 	for _, j := range w.proxies {
@@ -286,7 +286,7 @@ func TestCascadeStopsNodesThatChangedStateWithoutRelease(t *testing.T) {
 	w.wantTrusted()
 }
 
-func TestRepeatedRevocationJoinsOnlyAnUnfinishedCascade(t *testing.T) {
+func TestRepeatedRevocationResumesUnfinishedCascadeOrStartsNewOne(t *testing.T) {
 	t.Parallel()
 	w := newFleet(t)
 	w.beginCascade(t.Context(), cascadeQuarantine)
@@ -350,7 +350,7 @@ type fixedVoters struct {
 
 func (e *fixedVoters) Servers(context.Context) ([]rollout.Voter, error) { return e.servers, nil }
 
-func TestCascadeIsStuckWhileQuorumNeedsItsNode(t *testing.T) {
+func TestCascadePausesWhileRevokingNodeWouldBreakQuorum(t *testing.T) {
 	t.Parallel()
 	w := newFleet(t)
 	w.beginCascade(t.Context(), cascadeKill)
@@ -471,7 +471,7 @@ type dueContext struct{ context.Context }
 
 func (dueContext) Deadline() (time.Time, bool) { return time.Now(), true }
 
-func TestSlowRotationAnswersBeforeItsDeadline(t *testing.T) {
+func TestSlowKeyRotationReturnsByDeadlineAndFinishesInBackground(t *testing.T) {
 	t.Parallel()
 	w := newLargeMesh(t, txn.FullBatch+5, 1)
 	notAsked := func() (count int) {
@@ -526,7 +526,7 @@ func TestLeaderFinishesForcedRotationOfSSHCAs(t *testing.T) {
 	}
 }
 
-func TestInterruptedSuspensionAndResumption(t *testing.T) {
+func TestLeaderFinishesInterruptedKeySuspendButNotResume(t *testing.T) {
 	t.Parallel()
 	w := newLargeMesh(t, 0, 1)
 	keys := []keyring.ProvisioningSecret{w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.Name = "edge" })}

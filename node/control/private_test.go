@@ -123,7 +123,7 @@ func TestEveryRPCHasPrivateNodeAccessRule(t *testing.T) {
 	wantKind(t, "a renewal on another host", err, fault.Denied, "has no route on host")
 }
 
-func TestPrivateKeyIsLimitedToItsRegionAndRoutes(t *testing.T) {
+func TestKeyForPrivateNodesIsLimitedToItsRegionAndRoutes(t *testing.T) {
 	t.Parallel()
 	w := startRegions(t)
 	type request = iapmeshv1.IssueKeyRequest

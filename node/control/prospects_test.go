@@ -11,7 +11,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestGetNodeExplainsWhenSilentProxyLeaves(t *testing.T) {
+func TestGetNodeReportsWhenSilentProxyWillBeRemoved(t *testing.T) {
 	t.Parallel()
 	w := newFixture(t)
 	stop := w.lead(w.Controller)

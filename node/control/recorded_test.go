@@ -46,7 +46,7 @@ var callsWithoutRecord = map[string]string{
 		ListAcceptedLosses ListAuthorities ListRecipientGroups GetGossipRing GetSSHCA GetRestoration ListSessions
 		ListAccess ListMemberships ListLastOpened Diagnose CheckNode CheckNetwork ProbeControlNodes Locate
 		AnnounceRestore BeforeVote CheckJoin ListConsents ListConnections ListNodeConnections GetNodeTraffic`,
-	"no call of the leader; TestEndConnection has it":                    "EndConnection EndNodeConnection",
+	"no call of the leader; TestEndConnectionResolvesIDAndAuditsBeforeClosing has it": "EndConnection EndNodeConnection",
 	"serves the audit log itself":                                        "Ship Query Fetch Summarize CheckIndex ListRanges FetchRanges",
 	"upkeep of a node that has joined":                                   "Confirm Renew AnnounceSigningKey Report Follow",
 	"keeps the sign-ins that proxies record":                             "KeepSignIn RenewSession UseGrant",

@@ -34,7 +34,7 @@ func (w *fixture) survivor() *restore.Rebootstrap {
 	return r
 }
 
-func TestRebootstrapKeepsHoldsOfUnconfirmedRestore(t *testing.T) {
+func TestRebootstrapAfterUnconfirmedRestoreStillRequiresConfirmation(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	key, thief := w.issue(nil), w.issue(nil)
@@ -150,7 +150,7 @@ func TestWritersOmitsUntrustedControlNodes(t *testing.T) {
 	}
 }
 
-func TestRestoreWarnsOfOldDeviceCRLs(t *testing.T) {
+func TestRestoreWarnsOfStaleDeviceCRLs(t *testing.T) {
 	t.Parallel()
 	for _, urls := range [][]string{nil, {"http://pki.invalid/a.crl"}} {
 		plan, err := startPKI(t, urls...).survivor().Plan()

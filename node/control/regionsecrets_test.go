@@ -140,7 +140,7 @@ func TestRegionSecretIsReadableOnlyInItsRegion(t *testing.T) {
 	}
 }
 
-func TestMoveSharedSecretToOneRegion(t *testing.T) {
+func TestSharedSecretCanBeMovedToRegionOfItsUpstream(t *testing.T) {
 	t.Parallel()
 	w := startRegions(t)
 	w.proxyIn("eu-west", "eu-1")

@@ -80,7 +80,7 @@ func TestStopConfirmationSurvivesLeaderChange(t *testing.T) {
 	}
 }
 
-func TestStopConfirmationEndsWithQuarantine(t *testing.T) {
+func TestProxyStopConfirmationDoesNotCarryOverToNextQuarantine(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	proxy := w.joined(w.boot, "proxy", "eu-west")
@@ -110,7 +110,7 @@ func TestStopConfirmationEndsWithQuarantine(t *testing.T) {
 	w.wantUnconfirmed("after the revocation")
 }
 
-func TestRestoreForgetsStopOfQuarantinedProxy(t *testing.T) {
+func TestRestoreClearsStopConfirmationOfQuarantinedProxy(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	quarantined, revoked := w.joined(w.boot, "quarantined", "eu-west"), w.joined(w.boot, "revoked", "eu-west")
@@ -184,7 +184,7 @@ func TestStopConfirmationsOfLargeCascadeShareCommits(t *testing.T) {
 	}
 }
 
-func TestRemovedProxyIsNamedWhileOtherNodesHearIt(t *testing.T) {
+func TestStatusWarnsWhileOtherNodesSeeRemovedProxyServing(t *testing.T) {
 	t.Parallel()
 	for problem, remove := range map[string]func(*fixture, *joiner){
 		"deleted": (*fixture).deleteNode,
@@ -247,7 +247,7 @@ func TestRemovedProxyThatStoppedRaisesNoWarning(t *testing.T) {
 	check("announced long after a confirmation", time.Minute, serving, 1)
 }
 
-func TestRemovedProxyCommands(t *testing.T) {
+func TestRemovedProxyWarningSuggestsShellSafeRevokeCommand(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	witness, cut := w.joined(w.boot, "witness", "eu-west"), w.joined(w.boot, "cut", "us-east")
@@ -274,7 +274,7 @@ func TestRemovedProxyCommands(t *testing.T) {
 	}
 }
 
-func TestRunningProxiesComeFirstAfterLargeCascade(t *testing.T) {
+func TestRunningProxiesAreListedFirstAfterLargeCascade(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	witness := w.joined(w.boot, "witness", "eu-west")

@@ -92,7 +92,7 @@ func TestReplaceAfterLetsNewNodeReplaceSilentNode(t *testing.T) {
 	}
 }
 
-func TestReplaceAfterHasBounds(t *testing.T) {
+func TestIssueKeyRejectsOutOfRangeReplaceAfter(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	for _, d := range []time.Duration{-time.Hour, time.Second, 8 * 24 * time.Hour} {

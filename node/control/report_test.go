@@ -73,7 +73,7 @@ func TestOnlyControlNodeReportsTriggerQuorumRound(t *testing.T) {
 	}
 }
 
-func TestIdleProcessIsPromptedWhenDuplicateConnects(t *testing.T) {
+func TestLeaderProbesIdleNodeProcessBeforeRejectingDuplicate(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	px := w.joined(w.boot, "px", "eu-west")

@@ -139,7 +139,7 @@ func (w *requestFixture) steps(id string) (out []string) {
 	return out
 }
 
-func TestAccessRequestLifecycle(t *testing.T) {
+func TestAccessRequestGrantsTemporaryMembershipOnceApproved(t *testing.T) {
 	t.Parallel()
 	w := startRequests(t)
 	if !slices.Contains(w.view().FeaturesInUse(), "temporary-groups") {
@@ -203,7 +203,7 @@ func TestAccessRequestLifecycle(t *testing.T) {
 	w.eventually("the requests that ended a day ago are deleted", func() bool { return len(w.view().AccessRequests()) == 1 })
 }
 
-func TestAccessRequestAndApprovalAuthorization(t *testing.T) {
+func TestInvalidOrUnauthorizedAccessRequestsAndApprovalsAreRejected(t *testing.T) {
 	t.Parallel()
 	w := startRequests(t)
 	for says, err := range map[string]error{

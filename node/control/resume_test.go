@@ -81,7 +81,7 @@ func TestKeySuspendedByRestoreResumesToEarlierState(t *testing.T) {
 // A single administrator must not be able to create a key that grants the control role, even indirectly.
 // The rotator node generates the secret, so the administrator who chose that node cannot approve its
 // proposal.
-func TestAdminWhoChoseRotatorCannotApproveItsProposal(t *testing.T) {
+func TestAdminWhoChoseRotatorNodeCannotApproveItsProposedKey(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	secret := w.issue(func(r *iapmeshv1.IssueKeyRequest) { grantsControl(r); r.Name = "controls" })
@@ -153,7 +153,7 @@ func TestScheduledRotationWaitsForRestoreConfirmation(t *testing.T) {
 }
 
 // A proposal that a restore suspended cannot be resumed once the rotator has made a new proposal.
-func TestSuspendedProposalCannotResumeBesideNewOne(t *testing.T) {
+func TestSuspendedSuccessorKeyCannotResumeAfterNewOneIsProposed(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	scheduled := w.scheduled("edge")

@@ -81,7 +81,7 @@ var stableFields = cmp.Options{protocmp.Transform(), protocmp.IgnoreMessages(&v1
 	protocmp.IgnoreFields(&v1.ConfirmRestorationResponse{}, "status"),
 }
 
-func TestEveryChangeIsAppliedOnce(t *testing.T) {
+func TestRetriedMutatingRPCsTakeEffectOnce(t *testing.T) {
 	t.Parallel()
 
 	untested := map[string]bool{}
@@ -140,7 +140,7 @@ func TestEveryChangeIsAppliedOnce(t *testing.T) {
 	}
 }
 
-func TestNewLeaderAnswersRetry(t *testing.T) {
+func TestRetryAtNewLeaderReturnsOriginalResponse(t *testing.T) {
 	t.Parallel()
 	w := newFixture(t)
 	stop := w.lead(w.Controller)
@@ -171,7 +171,7 @@ func TestNewLeaderAnswersRetry(t *testing.T) {
 	wantKind(t, "a guessable ID", err, fault.Invalid, "request ID")
 }
 
-func TestReusedIDDoesNotSkipAnotherChange(t *testing.T) {
+func TestReusedRequestIDDoesNotSuppressDifferentChange(t *testing.T) {
 	t.Parallel()
 	w := startCalls(t)
 	client, id := newRetryingClient(w.fixture), rand.Text()
@@ -188,7 +188,7 @@ func TestReusedIDDoesNotSkipAnotherChange(t *testing.T) {
 
 // The retry must still report the nodes that the cascade affected, and must not quarantine a node again
 // that was released in between.
-func TestRetriedCascadeReportsItsNodes(t *testing.T) {
+func TestRetriedCascadeReportsOriginallyAffectedNodes(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	key := w.issue(nil)
@@ -210,7 +210,7 @@ func TestRetriedCascadeReportsItsNodes(t *testing.T) {
 	}
 }
 
-func TestCommitInDoubtIsResolvedByItsReceipt(t *testing.T) {
+func TestUncertainCommitIsResolvedByIdempotencyReceipt(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	w.engine.setCommitHook(func(t store.Txn) (bool, error) {
@@ -226,7 +226,7 @@ func TestCommitInDoubtIsResolvedByItsReceipt(t *testing.T) {
 	}
 }
 
-func TestConcurrentAttemptsCommitOnce(t *testing.T) {
+func TestConcurrentRetriesOfOneRequestCommitOnce(t *testing.T) {
 	t.Parallel()
 	w := startCalls(t)
 	client, id := newRetryingClient(w.fixture), rand.Text()
@@ -266,7 +266,7 @@ func TestRetryOfLargeApplyListsItsChanges(t *testing.T) {
 	}
 }
 
-func TestReceiptsArePrivateAndExpire(t *testing.T) {
+func TestIdempotencyReceiptsHideRequestDataAndExpire(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	const name = "a-recognizable-name"

@@ -282,7 +282,7 @@ func TestGetResourcesReportsWriters(t *testing.T) {
 	}
 }
 
-func TestPersonDoesNotAdoptOtherWritersResources(t *testing.T) {
+func TestApplyDoesNotAttributeOtherWritersResourcesToUser(t *testing.T) {
 	t.Parallel()
 	w := startWriters(t)
 	for name, script := range map[string]string{
@@ -310,7 +310,7 @@ func (w *writersFixture) appliedBy(caller string) []string {
 		&iapmeshv1.GetResourcesRequest{Kind: "Route", WithWriters: true})).Writers.AppliedByCaller
 }
 
-func TestRenamedRouteIsComparedWithItsPredecessor(t *testing.T) {
+func TestApplyDetectsRevertInRenamedRoute(t *testing.T) {
 	t.Parallel()
 	w := startHistory(t)
 	route := func(name, host, upstream, title string) string {
@@ -335,7 +335,7 @@ func TestRenamedRouteIsComparedWithItsPredecessor(t *testing.T) {
 	}
 }
 
-func TestOnlyDryRunComparesForAnotherService(t *testing.T) {
+func TestOnlyDryRunChecksRevertsOnBehalfOfAnotherService(t *testing.T) {
 	t.Parallel()
 	w := startWriters(t)
 	w.write("z", "ci file a,b", false)
@@ -412,7 +412,7 @@ cedar: |
 	ci(apply(t, strings.Replace(route, "crm.", "other.", 1)), "")
 }
 
-func TestLargeUnchangedApplyConvergesWithoutGap(t *testing.T) {
+func TestRepeatedLargeApplyEventuallyRecordsWriterOfAllResources(t *testing.T) {
 	t.Parallel()
 	w := startWriters(t)
 	names := make([]string, control.MaxResources-10)

@@ -90,7 +90,7 @@ func TestOnlyOwnersCanReadStoredPrivateKey(t *testing.T) {
 	}
 }
 
-func TestApplyWarnsIfACMECoversConsole(t *testing.T) {
+func TestApplyWarnsIfACMEHostsIncludeConsoleHost(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	must.Get(w.Apply(t.Context(), "admin/ana", apply(t, ssoProvider)))

@@ -39,7 +39,7 @@ func TestRevokeRejectsUnknownServiceUnlessBlocking(t *testing.T) {
 	must.Do(t, errOf2(w.revoke(user, "service/later", true))) // a service can be blocked before it exists
 }
 
-func TestRevokeBlockAndLiftForUsersAndSessions(t *testing.T) {
+func TestRevokeEndsExistingSessionsAndBlockLastsUntilLifted(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	before := w.view().Revision
@@ -115,7 +115,7 @@ func TestRevokeRejectsInvalidTargets(t *testing.T) {
 	}
 }
 
-func TestRevokeNodeAndSigningKey(t *testing.T) {
+func TestRevokedNodeCannotRenewAndRevokedSigningKeyIsReplaced(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	j, kept := w.joined(w.boot, "web-1", "eu-west"), w.joined(w.boot, "web-2", "eu-west")
@@ -170,7 +170,7 @@ func TestLeaderToleratesNilReports(t *testing.T) {
 	}
 }
 
-func TestRevokedSessionCannotBeLifted(t *testing.T) {
+func TestSessionRevocationCannotBeLifted(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	before := w.view().Revision

@@ -85,7 +85,7 @@ func TestRolloutCompletesWhenLastNodeReports(t *testing.T) {
 	wantKind(t, "a revision that is not there", err, fault.NotFound, "the newest is")
 }
 
-func TestStatusCountsChangesThatNodeIsBehind(t *testing.T) {
+func TestStatusReportsHowManyChangesNodeIsBehind(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	j := w.joined(w.boot, "px", "eu-west")

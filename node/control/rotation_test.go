@@ -62,7 +62,7 @@ type trailer struct {
 
 func (t *trailer) SetTrailer(md metadata.MD) error { t.md = metadata.Join(t.md, md); return nil }
 
-func TestScheduledRotationProposesThenCompletes(t *testing.T) {
+func TestScheduledKeyRotationProposesSuccessorThenCompletes(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	secret := w.scheduled("edge")
@@ -133,7 +133,7 @@ func TestScheduledRotationProposesThenCompletes(t *testing.T) {
 	}
 }
 
-func TestOrphanedProposalIsRevoked(t *testing.T) {
+func TestProposedKeyIsRevokedWhenItsRotationIsAbandoned(t *testing.T) {
 	t.Parallel()
 	for name, end := range map[string]func(w *fixture, key string) error{
 		"the key is revoked": func(w *fixture, key string) error {
@@ -177,7 +177,7 @@ func TestOrphanedProposalIsRevoked(t *testing.T) {
 	}
 }
 
-func TestNewProposalReplacesPreviousOne(t *testing.T) {
+func TestNewProposedKeyRevokesPreviousProposal(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	id := w.scheduled("edge").ID()

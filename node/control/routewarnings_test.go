@@ -23,7 +23,7 @@ func (w *fixture) wantWarning(when string, kind iapmeshv1.WarningKind, want stri
 	}
 }
 
-func TestRouteWarningTracksProxiesOfUpstreamRegion(t *testing.T) {
+func TestRouteWarnsWhileUpstreamRegionHasNoHealthyProxy(t *testing.T) {
 	t.Parallel()
 	const route = iapmeshv1.WarningKind_WARNING_KIND_ROUTE
 	w := startRegions(t)
@@ -74,7 +74,7 @@ func TestLosingOnlyAggregatorWarnsImmediately(t *testing.T) {
 	w.wantWarning("with a new one", audit, "")
 }
 
-func TestUpstreamWarningsExplainProxiesAndRegions(t *testing.T) {
+func TestUpstreamWarningNamesRegionWithoutProxyOrAffectedRoutes(t *testing.T) {
 	t.Parallel()
 	const upstream = iapmeshv1.WarningKind_WARNING_KIND_UPSTREAM
 	w := startRegions(t)
@@ -97,7 +97,7 @@ func TestUpstreamWarningsExplainProxiesAndRegions(t *testing.T) {
 	w.wantWarning("a proxy that is down", upstream, "")
 }
 
-func TestUpstreamWarningFitsTheCause(t *testing.T) {
+func TestUpstreamWarningDistinguishesTimeoutFromFailedHTTPCheck(t *testing.T) {
 	t.Parallel()
 	w := startRegions(t)
 	near := w.proxyIn("eu-west", "near")

@@ -22,7 +22,7 @@ func (w *fixture) ruleWarnings() (texts []string) {
 	return texts
 }
 
-func TestStatusWarnsOfStoredRulesUntilDeleted(t *testing.T) {
+func TestStatusWarnsOfIneffectiveRulesUntilDeleted(t *testing.T) {
 	t.Parallel()
 	w := startRegions(t)
 	var text strings.Builder

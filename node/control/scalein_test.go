@@ -39,7 +39,7 @@ func TestCleanShutdownsDoNotPauseLeaveAfterUnderNextLeader(t *testing.T) {
 	}
 }
 
-func TestWaitSkipsProxyThatShutDownUntilItReportsAgain(t *testing.T) {
+func TestRolloutSkipsProxyThatShutDownUntilItReportsAgain(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	_, nodes := w.fleet("a", 2)
@@ -60,7 +60,7 @@ func TestWaitSkipsProxyThatShutDownUntilItReportsAgain(t *testing.T) {
 	}
 }
 
-func TestRegionScaledToZeroLeavesButStaysUnconfirmed(t *testing.T) {
+func TestProxiesOfRegionScaledToZeroAreRemovedButStayUnconfirmed(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	_, nodes := w.fleet("b", 2)

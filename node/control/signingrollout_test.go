@@ -23,7 +23,7 @@ func (w *largeMesh) lagBehindKeys(revisions int) (keys []*keyring.SigningKey) {
 	return keys
 }
 
-func TestHugeListOfSigningKeysBecomesASummary(t *testing.T) {
+func TestRolloutsAreSummarizedForVeryLargeSigningKeyList(t *testing.T) {
 	t.Parallel()
 	w := newLargeMesh(t, 100, 1)
 	keys := w.lagBehindKeys(1)[:1]

@@ -24,7 +24,7 @@ func inlineMetadata(signInURL string) string {
 		`</IDPSSODescriptor></EntityDescriptor>'}`, base64.StdEncoding.EncodeToString(block.Bytes), signInURL)
 }
 
-func TestApplyWarnsOfProviderBehindItsOwnSignIn(t *testing.T) {
+func TestApplyWarnsOfIdentityProviderSignInLoop(t *testing.T) {
 	t.Parallel()
 	const (
 		idp   = "\n---\nkind: IdentityProvider\nname: sso\n"

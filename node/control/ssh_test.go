@@ -221,7 +221,7 @@ func TestSSHKeysAreCreatedWithFirstSSHRoute(t *testing.T) {
 	}
 }
 
-func TestSSHCARotation(t *testing.T) {
+func TestSSHCARotationSwitchesSignerAfterOverlapPeriod(t *testing.T) {
 	t.Parallel()
 	w := startSSH(t)
 	us, leaving := w.proxyIn("us-east", "us-1"), w.proxyIn("us-east", "us-2")

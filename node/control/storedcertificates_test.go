@@ -93,7 +93,7 @@ func TestInvalidCertificateIsRejectedByApplyAndSetSecret(t *testing.T) {
 	}
 }
 
-func TestCertificateNamedBeforeItIsStored(t *testing.T) {
+func TestSettingsCanReferenceCertificateBeforeItIsStored(t *testing.T) {
 	t.Parallel()
 	w := startRegions(t)
 
@@ -102,7 +102,7 @@ func TestCertificateNamedBeforeItIsStored(t *testing.T) {
 	must.Do(t, w.setSecret("apps", []byte(serverCertificate("app.test").WithKey())))
 }
 
-func TestConsoleCannotMoveUnderStoredCertificate(t *testing.T) {
+func TestConsoleHostCoveredByStoredCertificateIsRejected(t *testing.T) {
 	t.Parallel()
 	w := startRegions(t)
 	must.Get(w.set("apps", "us-east", serverCertificate("*.apps.test").WithKey()))
@@ -117,7 +117,7 @@ func TestConsoleCannotMoveUnderStoredCertificate(t *testing.T) {
 	must.Get(w.applySettings(appsCertificate, consoleAt("console.admin.apps.test")))
 }
 
-func TestExpiredCertificateBlocksNoOtherChange(t *testing.T) {
+func TestExpiredCertificateDoesNotBlockUnrelatedChanges(t *testing.T) {
 	t.Parallel()
 	w := startRegions(t)
 	must.Do(t, w.setSecret("apps", []byte(certtest.Server("apps", certtest.Day, time.Hour, "a.test").WithKey())))

@@ -103,7 +103,7 @@ func newMeshWithMetrics(t testing.TB, proxies, regions int) (*largeMesh, *promet
 	return newLargeMesh(t, proxies, regions, func(c *control.Config) { c.Registerer = registry }), registry
 }
 
-func TestWarningsDoNotGrowWithDeadNodes(t *testing.T) {
+func TestNodeDownWarningsAreMergedWhenManyNodesAreDown(t *testing.T) {
 	t.Parallel()
 	w, registry := newMeshWithMetrics(t, 60, 12)
 	w.silence(append(w.proxies, w.firstNode)...)

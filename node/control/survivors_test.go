@@ -49,7 +49,7 @@ func startWithOneVoter(t *testing.T) (*fixture, *fakeVoters) {
 	return w.start(), e
 }
 
-func TestRestoreKeepsControlNodesThatBothStatesTrust(t *testing.T) {
+func TestRestoreKeepsControlNodesTrustedInSnapshotAndCurrentState(t *testing.T) {
 	t.Parallel()
 	type edit func(w *fixture, j *joiner) store.Entry
 	node := func(change func(*keyring.Node)) edit {
@@ -131,7 +131,7 @@ func TestRestoreKeepsControlNodesThatBothStatesTrust(t *testing.T) {
 	}
 }
 
-func TestConfirmationExcludesKeptControlNode(t *testing.T) {
+func TestRestoreConfirmationQuarantinesExcludedControlNode(t *testing.T) {
 	t.Parallel()
 	w, e := startWithOneVoter(t)
 	suspect, standby := w.addControl("suspect"), w.addControl("standby")
@@ -166,7 +166,7 @@ func TestConfirmationExcludesKeptControlNode(t *testing.T) {
 	wantKind(t, "repeat with another", confirm("suspect", "standby"), fault.Conflict, "different exceptions")
 }
 
-func TestReportedRevocationStopsKeptControlNode(t *testing.T) {
+func TestReportedRevocationAppliesToControlNodeKeptByRestore(t *testing.T) {
 	t.Parallel()
 	for name, report := range map[string]func(*fixture, restore.Input, *joiner, []keyring.Denial){
 		"from a proxy": func(w *fixture, saved restore.Input, proxy *joiner, denials []keyring.Denial) {

@@ -89,7 +89,7 @@ func (p *tokenMesh) recordsOfKey(decision string) (details []map[string]string) 
 	return details
 }
 
-func TestJoinWithoutValidTokenChangesAndRevealsNothing(t *testing.T) {
+func TestInvalidJoinTokenWritesNothingAndDoesNotLeakKeyState(t *testing.T) {
 	t.Parallel()
 	p := startPods(t, func(r *iapmeshv1.IssueKeyRequest) { r.MaxUses = proto.Uint32(1) })
 	real := p.pod(p.token())
@@ -358,7 +358,7 @@ func TestTokenRuleRequiresUpgradedNodes(t *testing.T) {
 	}
 }
 
-func TestTokenKeyKeepsScopeLineageAndCascade(t *testing.T) {
+func TestTokenJoinIsSubjectToKeyScopeLineageAndCascade(t *testing.T) {
 	t.Parallel()
 	p := startPods(t, func(r *iapmeshv1.IssueKeyRequest) { r.Regions = []string{"eu-west"} })
 	pod := p.pod(p.token())

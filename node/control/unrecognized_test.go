@@ -14,7 +14,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestUnrecognizedWarningsAreShownAboutTheirNode(t *testing.T) {
+func TestUnrecognizedWarningsAreAttributedToReportingNode(t *testing.T) {
 	t.Parallel()
 	const unrecognized = iapmeshv1.WarningKind_WARNING_KIND_UNRECOGNIZED
 	w := startRegions(t)

@@ -189,7 +189,7 @@ func TestEmailAddressWithTwoUserIDsWarns(t *testing.T) {
 	w.wantIDWarnings("with both blocked")
 }
 
-func TestBlockRecordsUsersEmailAddresses(t *testing.T) {
+func TestBlockingUserStoresTheirEmailAddresses(t *testing.T) {
 	t.Parallel()
 	w := startUpgraded(t)
 	want := func(got keyring.BlockedAddresses, text string) {

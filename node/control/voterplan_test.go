@@ -33,7 +33,7 @@ func hasMajority(seats []seat) bool {
 	return 2*countSeats(seats, votesAndIsUp) > countSeats(seats, votes)
 }
 
-func TestVoterChanges(t *testing.T) {
+func TestVoterPlanKeepsOddCountAndPrefersLiveNodesAcrossRegions(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct{ seats, changes string }{
 		"one stays one":                          {"aL bn", ""},

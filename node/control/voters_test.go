@@ -86,7 +86,7 @@ func (e *fakeVoters) votes(j *joiner) (member, voter bool) {
 	return ok, v.Voter
 }
 
-func TestControlNodesArePromotedWhenSteadyAndInOddNumbers(t *testing.T) {
+func TestControlNodesArePromotedOnlyWhenStableAndVoterCountStaysOdd(t *testing.T) {
 	t.Parallel()
 	w := newFixture(t)
 	e := &fakeVoters{members: map[string]rollout.Voter{}}
@@ -126,7 +126,7 @@ func TestControlNodesArePromotedWhenSteadyAndInOddNumbers(t *testing.T) {
 }
 
 // The waiting period before a promotion starts again whenever the candidate stops reporting.
-func TestUnsteadyControlNodeIsNotPromoted(t *testing.T) {
+func TestFlappingControlNodeIsNotPromoted(t *testing.T) {
 	t.Parallel()
 	w := newFixture(t)
 	e := &fakeVoters{members: map[string]rollout.Voter{}}

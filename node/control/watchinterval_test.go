@@ -8,7 +8,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestRolloutOfLargeMeshIsSentLessOften(t *testing.T) {
+func TestWatchRolloutThrottlesUpdatesInLargeMesh(t *testing.T) {
 	t.Parallel()
 	f := newBusyFleet(t, 500)
 	f.runFor(time.Second, everyProxyReports) // the reports have no revision, so all nodes are behind

@@ -158,7 +158,7 @@ func TestWebhookMessagesAndWarningsSurviveLeaderChange(t *testing.T) {
 	w.wantNothingStored()
 }
 
-func TestWebhookPostsOutcomeOfRequest(t *testing.T) {
+func TestWebhookPostsOutcomeOfAccessRequest(t *testing.T) {
 	t.Parallel()
 	w := startChat(t)
 	w.applies(strings.Replace(hookedRootYAML, "max:", "approvals: 2, max:", 1))

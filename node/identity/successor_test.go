@@ -11,7 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/identity"
 )
 
-func TestReplaceResumesAfterCrash(t *testing.T) {
+func TestIdentityReplacementResumesAfterCrash(t *testing.T) {
 	t.Parallel()
 	check := func(err error) {
 		t.Helper()

@@ -91,7 +91,7 @@ func TestConcurrentTabsReturnToTheirLongURLs(t *testing.T) {
 	}
 }
 
-func TestErrorPageForOverlongOrLostReturnURL(t *testing.T) {
+func TestOverlongOrLostReturnURLShowsErrorPage(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	uri := randomURI("/a?q=", 8001)

@@ -181,7 +181,7 @@ func TestMCPConsentFlowFromAuthorizationToToken(t *testing.T) {
 	}
 }
 
-func TestOnlyMCPRouteOfHostIsDefaultResource(t *testing.T) {
+func TestOAuthResourceDefaultsToHostsSoleMCPRoute(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	mesh.addMCP("dev", "")

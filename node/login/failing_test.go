@@ -133,7 +133,7 @@ func TestFailedSignInTriggersRetriesUntilProviderRecovers(t *testing.T) {
 	}
 }
 
-func TestRetryClearsWarningOnlyIfItProvesRecovery(t *testing.T) {
+func TestProviderWarningClearsOnlyAfterConclusiveRetry(t *testing.T) {
 	t.Parallel()
 	const refused, invalid, down = `401 invalid_client`, `400 invalid_grant`, `502 down`
 	for name, tc := range map[string]struct {

@@ -58,7 +58,7 @@ func TestSignOutCookieSurvivesSecretRotationWithinGrace(t *testing.T) {
 	}
 }
 
-func TestOnlyAccountCookieOutlastsShortGraceAndLosesMFA(t *testing.T) {
+func TestOnlyAccountCookieDecryptsAfterGracePeriodAndLosesMFA(t *testing.T) {
 	t.Parallel()
 	for ago, fresh := range map[time.Duration]bool{time.Minute: true, time.Duration(grace.SignIn): false} {
 		mesh := newTestMesh(t)

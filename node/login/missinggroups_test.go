@@ -102,7 +102,7 @@ func TestOversizedIDTokenIsExplained(t *testing.T) {
 	}
 }
 
-func TestEntraGroupByNameIsIgnoredOnlyInAllow(t *testing.T) {
+func TestEntraGroupNameIsIgnoredInAllowButFailsClosedInDeny(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	e := mesh.startScriptedProvider()

@@ -136,7 +136,7 @@ func TestQueuedSignInSurvivesSlowLeader(t *testing.T) {
 	}
 }
 
-func TestMintCapsBindingRevisionAtProxyView(t *testing.T) {
+func TestMintClampsBindingRevisionToProxysCurrentRevision(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	view := mesh.views.Load()

@@ -50,7 +50,7 @@ func TestSignOutEndsSessionOfEveryAccountInBrowser(t *testing.T) {
 	}
 }
 
-func TestSignOutCoversStepUpAfterAccountCookieBecameUnreadable(t *testing.T) {
+func TestSignOutEndsAllSessionsAfterStepUpWithUnreadableCookie(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	u := mesh.user()
@@ -64,7 +64,7 @@ func TestSignOutCoversStepUpAfterAccountCookieBecameUnreadable(t *testing.T) {
 	u.wantSignedOutAt("billing", "wiki")
 }
 
-func TestSignOutCoversStepUpAtProxyThatCannotVerifyThePreviousSession(t *testing.T) {
+func TestSignOutEndsAllSessionsAfterStepUpFromUnverifiableSession(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	u, auth := mesh.user(), mesh.url("eu", "auth", "/")
@@ -92,7 +92,7 @@ func TestForgedBrowserCookieCannotSignOutAnotherUser(t *testing.T) {
 	mesh.expectSignedIn(victim.get(billing))
 }
 
-func TestSignOutWithExpiredTokenAndNoLeader(t *testing.T) {
+func TestSignOutSucceedsWithExpiredTokenAndNoLeader(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	u, billing := mesh.user(), mesh.url("eu", "billing", "/")

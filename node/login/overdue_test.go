@@ -83,7 +83,7 @@ func TestOverdueSignInRenewsOnlyDuringProviderOutage(t *testing.T) {
 	}
 }
 
-func TestUncheckedTokenDoesNotOutlastRecheck(t *testing.T) {
+func TestUncheckedTokenLifetimeIsCappedAtRecheckInterval(t *testing.T) {
 	t.Parallel()
 	for recheck, want := range map[string]time.Duration{"1m": time.Minute, "1h": 15 * time.Minute} {
 		mesh := newTestMesh(t)
@@ -117,7 +117,7 @@ func TestOverdueRenewalRequiresTokenUnexpiredAtLeaderLoss(t *testing.T) {
 	}
 }
 
-func TestRecentCheckOnProxyAllowsRenewingOlderToken(t *testing.T) {
+func TestRecentProviderCheckAllowsRenewingOlderTokenWithoutLeader(t *testing.T) {
 	t.Parallel()
 	// The check counts only if the proxy's view is newer than it. An older view may lack a change to the
 	// user's groups.

@@ -59,7 +59,7 @@ func TestRequestsShareRenewedTokenWhileFresh(t *testing.T) {
 	}
 }
 
-func TestTokenOfRevokedKeyIsNotSharedAgain(t *testing.T) {
+func TestTokenSignedByRevokedKeyIsNotReusedForRenewal(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	mesh.stopClock()

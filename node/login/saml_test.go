@@ -197,7 +197,7 @@ func TestSAMLResponseIsSingleUseAndBoundToBrowser(t *testing.T) {
 	mesh.expectPage(u.form(answer, nil), http.StatusBadRequest, "already used")
 }
 
-func TestIdPInitiatedSAMLSignInRestartsAtMesh(t *testing.T) {
+func TestIdPInitiatedSAMLResponseStartsNewSignInInsteadOfSession(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	p := mesh.samlProvider("")

@@ -188,7 +188,7 @@ func TestSCIMSearchFindsSignedInUsers(t *testing.T) {
 	}
 }
 
-func TestSCIMRejectsInvalidRequests(t *testing.T) {
+func TestSCIMRejectsInvalidRequestsWithoutEndingSessions(t *testing.T) {
 	t.Parallel()
 	users, send := scimServer(t)
 	_, ana := send("POST", "/dev/scim/v2/Users", scimToken, `{"userName": "ana"}`)

@@ -25,7 +25,7 @@ func newDexMesh(t *testing.T) (*testMesh, *scriptedProvider) {
 	return mesh, e
 }
 
-func TestFailedDexSignInStillDeliversRefreshToken(t *testing.T) {
+func TestFailedDexSignInStillSendsRefreshTokenToLeader(t *testing.T) {
 	t.Parallel()
 	for name, fail := range map[string]func(*testMesh, *scriptedProvider){
 		"failed step-up": func(mesh *testMesh, _ *scriptedProvider) {

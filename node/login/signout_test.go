@@ -87,7 +87,7 @@ func TestSignOutAtHostWithoutCookieEndsSession(t *testing.T) {
 	u.wantSignedOutAt("billing")
 }
 
-func TestSignOutPageReportsThatNoSessionEnded(t *testing.T) {
+func TestSignOutWithInvalidCookieWarnsThatUserIsStillSignedIn(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	u := mesh.user()

@@ -97,7 +97,7 @@ func TestLongStepUpRequirementPreservesLongReturnURL(t *testing.T) {
 	}
 }
 
-func TestStepUpAsksTheProviderOfTheSession(t *testing.T) {
+func TestStepUpRedirectsToProviderOfCurrentSession(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	u := mesh.user()

@@ -57,7 +57,7 @@ func TestSignInLinkRejectsOpenRedirects(t *testing.T) {
 	}
 }
 
-func TestSignInLinkReturnsToItsTarget(t *testing.T) {
+func TestSignInLinkRedirectsToReturnURLAfterSignIn(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	for name, test := range map[string]struct{ rd, want string }{

@@ -120,7 +120,7 @@ func TestLeaderRestoresOnlyDenialsSignedByControlNodes(t *testing.T) {
 	}
 }
 
-func TestLostRangeFindsUnsettledLostCommits(t *testing.T) {
+func TestLostRangeCoversOnlyLostCommitsNotYetReconciled(t *testing.T) {
 	t.Parallel()
 	const lostTerm, keptTerm, ownTerm = 5, 8, 9
 	began := txn.Inherited{Revision: revision.Revision{Epoch: 1, Term: keptTerm, Index: 40}, Since: time.Now()}
@@ -171,7 +171,7 @@ func TestLostRangeFindsUnsettledLostCommits(t *testing.T) {
 	}
 }
 
-func TestEarlierUnblockDoesNotRevokeSessionsAgain(t *testing.T) {
+func TestReplayDoesNotRepeatRevocationForAlreadyCommittedUnblock(t *testing.T) {
 	t.Parallel()
 	began := txn.Inherited{Revision: revision.Revision{Epoch: 1, Index: 40}, Since: time.Now()}
 	record := func(action, user string, index int) audit.Record {

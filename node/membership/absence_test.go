@@ -24,7 +24,7 @@ func (c oneChange) Watch(context.Context, store.Revision) iter.Seq2[store.Change
 	return func(yield func(store.Change, error) bool) { yield(store.Change(c), nil) }
 }
 
-func TestPrivateProxyRefusesAllRoutesWithOldView(t *testing.T) {
+func TestPrivateProxyRefusesAllRoutesWithStaleViewAfterLongAbsence(t *testing.T) {
 	t.Parallel()
 	const day = keyring.ExpireAfter
 	public, private, err := ed25519.GenerateKey(nil)

@@ -155,7 +155,7 @@ func TestTimeInsideTimeElementIsNotNested(t *testing.T) {
 	}
 }
 
-func TestPageShowsBrandFromResponseWriter(t *testing.T) {
+func TestPageShowsBrandingAttachedToResponseWriter(t *testing.T) {
 	t.Parallel()
 	for logo, want := range map[string]string{
 		"":                         `<span class="owner"><strong>A &lt;b&gt;</strong></span>`,
@@ -173,7 +173,7 @@ func TestPageShowsBrandFromResponseWriter(t *testing.T) {
 	}
 }
 
-func TestStyleIsStylesheetWithoutComments(t *testing.T) {
+func TestInlineStyleEqualsStylesheetWithCommentsRemoved(t *testing.T) {
 	t.Parallel()
 	css, err := os.ReadFile("style.css")
 	if err != nil {

@@ -218,7 +218,7 @@ func TestExpiredSessionPageIsAuditedWithReason(t *testing.T) {
 	}
 }
 
-func TestOpenRoutesNeedNoSession(t *testing.T) {
+func TestPublicRouteAllowsAnonymousAndIdentifiesOnlyValidSessions(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: strings.ReplaceAll(routesYAML, "hosts: [open.example.com]",
 		"hosts: [open.example.com]\nidentity_providers: [okta]")})
@@ -311,7 +311,7 @@ func TestProxyWaitsForSigningKeyNewerThanItsView(t *testing.T) {
 	}
 }
 
-func TestMaxStalenessDeniesOrAllowsByOnStale(t *testing.T) {
+func TestOnStaleSettingDecidesRequestsWhenViewExceedsMaxStaleness(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		onStale string
@@ -417,7 +417,7 @@ func TestBuiltInEndpointsAreServedOnEveryHost(t *testing.T) {
 	}
 }
 
-func TestNodeRefusesUnselectedRoutesAndAllWhenQuarantined(t *testing.T) {
+func TestNodeRefusesRoutesOutsideSelectorAndAllRoutesIfQuarantined(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
 	edit := func(f func(*keyring.Node)) {
@@ -499,7 +499,7 @@ func TestChangedRouteHostTakesEffectImmediately(t *testing.T) {
 	}
 }
 
-func TestDenialRecordShowsDelimitedGroupThatMatchedDeny(t *testing.T) {
+func TestDenialRecordListsDelimitedGroupNameThatMatchedDenyRule(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: routesYAML + `---
 kind: Route

@@ -83,7 +83,7 @@ func TestUpstreamLoginFailureAtOneAddressRaisesWarning(t *testing.T) {
 	})
 }
 
-func TestDoctorTriesEachAddress(t *testing.T) {
+func TestDoctorChecksEveryIPAddressOfUpstream(t *testing.T) {
 	t.Parallel()
 	var status atomic.Int64
 

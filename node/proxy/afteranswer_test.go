@@ -14,7 +14,7 @@ func afterAnswerMesh(t *testing.T) (*testMesh, *disk) {
 		wait: 200 * time.Millisecond}), d
 }
 
-func TestAfterAnswerModeToleratesOnlyBriefDiskStall(t *testing.T) {
+func TestAsyncAuditModeKeepsServingOnlyDuringBriefDiskStall(t *testing.T) {
 	t.Parallel()
 	mesh, d := afterAnswerMesh(t)
 	cookie := mesh.ana()
@@ -33,7 +33,7 @@ func TestAfterAnswerModeToleratesOnlyBriefDiskStall(t *testing.T) {
 	mesh.eventually("requests succeed again", func() bool { return get().StatusCode == http.StatusOK })
 }
 
-func TestAfterAnswerModeRefusesAfterFailedWrite(t *testing.T) {
+func TestAsyncAuditModeRefusesRequestsAfterFailedWrite(t *testing.T) {
 	t.Parallel()
 	mesh, d := afterAnswerMesh(t)
 	cookie := mesh.ana()
@@ -48,7 +48,7 @@ func TestAfterAnswerModeRefusesAfterFailedWrite(t *testing.T) {
 	}
 }
 
-func TestAfterAnswerModeExcludesDenialsAndStreams(t *testing.T) {
+func TestDenialsAndStreamsWaitForDiskEvenInAsyncAuditMode(t *testing.T) {
 	t.Parallel()
 	mesh, d := afterAnswerMesh(t)
 	defer d.stall()()

@@ -13,7 +13,7 @@ import (
 // allocation, run BenchmarkOneAtATime with -memprofile and -memprofilerate=1.
 //
 // The test is not parallel, because the counters cover the whole process.
-func TestRequestAllocations(t *testing.T) {
+func TestProxiedRequestStaysWithinAllocationBudget(t *testing.T) {
 	if tier.Race {
 		t.Skip("the race detector adds allocations and makes sync.Pool drop items")
 	}

@@ -232,7 +232,7 @@ func TestForwardAuthReturnsHeadersForApplication(t *testing.T) {
 
 // A forward-auth request from any address but an ingress's is treated as an ordinary request. That includes
 // trusted load balancers, because they forward whatever users send.
-func TestForwardAuthIsOnlyForConfiguredIngresses(t *testing.T) {
+func TestForwardAuthIsAnsweredOnlyForConfiguredIngressAddresses(t *testing.T) {
 	t.Parallel()
 	for name, o := range map[string]options{
 		"no ingress":      {},
@@ -260,7 +260,7 @@ func TestForwardAuthIsOnlyForConfiguredIngresses(t *testing.T) {
 	}
 }
 
-func TestRouteWithoutUpstreamServesOnlyIngresses(t *testing.T) {
+func TestRouteWithoutUpstreamServesOnlyForwardAuthRequests(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: askRoutes, ingresses: "10.0.0.0/8"})
 	if res := mesh.get("wiki.example.com", "/public/x", mesh.ana()); res.code() != "not_found" {

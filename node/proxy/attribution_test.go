@@ -10,7 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/diag"
 )
 
-func TestRevokedSessionIsAttributedForEveryKindOfClient(t *testing.T) {
+func TestRevokedSessionRefusalIsAuditedWithUserForEveryClientType(t *testing.T) {
 	t.Parallel()
 	const host = "billing.example.com"
 	withHeader := func(path, name, value string) func(*testMesh, *http.Cookie) {

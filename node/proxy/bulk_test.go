@@ -155,7 +155,7 @@ func TestStalledDownloadsHoldAtMostSixteenBulkBuffers(t *testing.T) {
 	l.awaitLent(0)
 }
 
-func TestSlowClientLosesItsBulkBuffer(t *testing.T) {
+func TestSlowDownloadStopsUsingBulkBuffer(t *testing.T) {
 	t.Parallel()
 	l := startDownloadLab(t, serveFileOfSize, ampleMemory, func() error {
 		<-time.After(60 * time.Millisecond)
@@ -180,7 +180,7 @@ func TestBulkBuffersCountAgainstTheMemoryBudget(t *testing.T) {
 	}
 }
 
-func TestPausedResponseIsDeliveredUpToThePause(t *testing.T) {
+func TestBytesSentBeforeUpstreamPausesAreFlushedToClient(t *testing.T) {
 	t.Parallel()
 	const sent = 5 * 32 << 10
 

@@ -32,7 +32,7 @@ func cachingOf(res response) string {
 	return strings.Join(res.Header["Cache-Control"], "\n") + "|" + res.Header.Get("CDN-Cache-Control")
 }
 
-func TestProtectedResponsesArePrivate(t *testing.T) {
+func TestProtectedRouteResponsesGetCacheControlPrivate(t *testing.T) {
 	t.Parallel()
 	const (
 		mixed = toApp + "allow: [{authenticated: true}, {anyone: true, paths: [/static/]}]\n"
@@ -80,7 +80,7 @@ func TestProtectedResponsesArePrivate(t *testing.T) {
 	}
 }
 
-func TestRenewedSessionCookieIsPrivateOnPublicRoute(t *testing.T) {
+func TestPublicRouteResponseWithRenewedCookieGetsCacheControlPrivate(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{app: http.HandlerFunc(cacheable), routes: cachedRoute + toApp + "allow: [{anyone: true}]"})
 	cookies, _ := mesh.renewable(40*time.Minute, nil)
@@ -94,7 +94,7 @@ func TestRenewedSessionCookieIsPrivateOnPublicRoute(t *testing.T) {
 }
 
 // A proxy that considers the route public leaves the headers alone, as a proxy of release 0.5 does.
-func TestEitherRegionMakesResponsePrivate(t *testing.T) {
+func TestCacheControlIsPrivateIfEitherRegionConsidersRouteProtected(t *testing.T) {
 	t.Parallel()
 	const (
 		route    = settingsYAML + cachedRoute + "upstreams: [{url: http://APP, region: us-east}]\n"

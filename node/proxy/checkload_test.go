@@ -29,7 +29,7 @@ func (mesh *testMesh) settleChecks(every time.Duration) {
 	mesh.eventually("no route needs an HTTP health check", func() bool { return !mesh.proxy.NeedsHTTPCheck() })
 }
 
-func TestHealthyApplicationIsRarelyChecked(t *testing.T) {
+func TestRequestsToHealthyApplicationTriggerFewHealthChecks(t *testing.T) {
 	t.Parallel()
 	always := func(status int) http.HandlerFunc {
 		return func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(status) }

@@ -95,7 +95,7 @@ func TestHTTPHealthIsTrackedPerRouteHostAndPath(t *testing.T) {
 	}
 }
 
-func TestRoutesShareConnections(t *testing.T) {
+func TestRoutesWithSameUpstreamShareConnections(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: appRoute("a", "") + appRoute("b", ""),
 		app: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { fmt.Fprint(w, r.RemoteAddr) })})
@@ -267,7 +267,7 @@ func TestRedirectLoopWarnsOnlyIfSignedInUsersHitIt(t *testing.T) {
 	}
 }
 
-func TestRequestsWithHopsHeaderAreNotUntrustedForwarders(t *testing.T) {
+func TestRequestWithHopsHeaderIsNotReportedAsUntrustedForwarder(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: appRoute("app", "")})
 
@@ -284,7 +284,7 @@ func TestRequestsWithHopsHeaderAreNotUntrustedForwarders(t *testing.T) {
 	}
 }
 
-func TestUsersCannotRaiseAnHTTPWarning(t *testing.T) {
+func TestUserRequestToBadHostOrPathRaisesNoUpstreamWarning(t *testing.T) {
 	t.Parallel()
 	var checks atomic.Int64
 	mesh := newCheckedMesh(t, appRoute("app", "hosts: ['*.example.org']"),
@@ -312,7 +312,7 @@ func TestUsersCannotRaiseAnHTTPWarning(t *testing.T) {
 	}
 }
 
-func TestActiveCheckLooksLikeAnAnonymousRequest(t *testing.T) {
+func TestHealthCheckHasSameHostAndHeadersAsAnonymousRequest(t *testing.T) {
 	t.Parallel()
 	requests := make(chan *http.Request, 2)
 	mesh := newTestMesh(t, options{
@@ -343,7 +343,7 @@ func TestActiveCheckLooksLikeAnAnonymousRequest(t *testing.T) {
 	}
 }
 
-func TestHealthPathPassingWithoutForwardingHeadersKeepsUpstream(t *testing.T) {
+func TestUpstreamIsNotEjectedIfCheckPassesWithoutForwardingHeaders(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		app     http.HandlerFunc
@@ -414,7 +414,7 @@ func TestHealthChecksUseSameHostPortAsUsers(t *testing.T) {
 	}
 }
 
-func TestRefusalsAreNeitherHealthyNorFailing(t *testing.T) {
+func TestUpstreamAnswering400Or403IsNeitherHealthyNorFailing(t *testing.T) {
 	t.Parallel()
 	var status atomic.Int64
 	mesh := newCheckedMesh(t, appRoute("app", ""), func(w http.ResponseWriter, r *http.Request) {

@@ -127,7 +127,7 @@ func TestConnectionsOfEverySchemeCanBeListedAndEnded(t *testing.T) {
 	}
 }
 
-func TestEndConnectionReportsStatementLeftRunning(t *testing.T) {
+func TestEndConnectionReportsSQLStatementThatIsStillRunning(t *testing.T) {
 	t.Parallel()
 	two := newFarMesh(t, options{}, "us")
 	two.far[0].SetGateway(scheme.Postgres, func(s *gateway.Stream) error {
@@ -183,7 +183,7 @@ func TestConnectionsToPodsAreListedAndEnded(t *testing.T) {
 	}
 }
 
-func TestOnlyKubernetesExecCountsAsHTTPConnection(t *testing.T) {
+func TestOnlyKubernetesExecWebSocketsAreListedAsConnections(t *testing.T) {
 	t.Parallel()
 	// For each kind of route: the number of connections listed for a WebSocket to a pod's exec endpoint, and
 	// for one that watches pods.

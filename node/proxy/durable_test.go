@@ -134,7 +134,7 @@ func TestResponseWaitsUntilAuditRecordIsDurable(t *testing.T) {
 	}
 }
 
-func TestAuditFailureRefusesOrServesByOnFailure(t *testing.T) {
+func TestOnFailureSettingDecidesResponseWhenAuditWriteFails(t *testing.T) {
 	t.Parallel()
 	type failure func(mesh *testMesh, d *disk)
 	full := func(mesh *testMesh, _ *disk) { mesh.auditLog.rejectWith(fault.New(fault.Exhausted, "no room")) }

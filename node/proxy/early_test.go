@@ -106,7 +106,7 @@ func TestStalledBodyAfterEarlyResponseClosesConnection(t *testing.T) {
 }
 
 // In HTTP/2, using a ResponseWriter after its handler has returned would crash the whole process.
-func TestBodyTimeoutDoesNotTouchFinishedResponse(t *testing.T) {
+func TestBodyTimeoutSetsNoDeadlineAfterHandlerReturns(t *testing.T) {
 	t.Parallel()
 	mesh := newEarlyMesh(t, 500*time.Millisecond)
 	r := mesh.request(http.MethodPost, "early.example.com", "/", nil)
@@ -131,7 +131,7 @@ func TestBodyTimeoutDoesNotTouchFinishedResponse(t *testing.T) {
 
 // net/http treats a client that has half-closed its connection as gone. The proxy must then send no
 // response at all, rather than a false one.
-func TestHalfClosedClientGetsNoFalseResponse(t *testing.T) {
+func TestHalfClosedClientConnectionIsClosedWithoutResponse(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{app: http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
 		<-r.Context().Done()

@@ -76,7 +76,7 @@ func TestMCPToolRuleAllowsOnlyEndpointPaths(t *testing.T) {
 	}
 }
 
-func TestToolRuleAdmitsNoPlainHTTPAtTheEndpoint(t *testing.T) {
+func TestMCPToolRuleDoesNotAllowPlainHTTPRequestsToEndpoint(t *testing.T) {
 	t.Parallel()
 	for fields, restricted := range map[string]bool{"mcp: {}, path: /mcp": true, "mcp: {}": false} {
 		var calls atomic.Int64

@@ -209,7 +209,7 @@ func TestEnvoyExtAuthzRejectsMalformedMessages(t *testing.T) {
 
 // An ext_authz check from any address but an ingress's is treated as an ordinary request. So is a check
 // from an ingress if it could be a user's request that the ingress forwarded.
-func TestEnvoyExtAuthzIsOnlyForEnvoyItself(t *testing.T) {
+func TestEnvoyExtAuthzIsAnsweredOnlyForChecksSentByIngress(t *testing.T) {
 	t.Parallel()
 	for name, o := range map[string]options{
 		"another address": {ingresses: "10.0.0.0/8", trusted: "127.0.0.0/8", http2: true},

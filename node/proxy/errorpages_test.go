@@ -75,7 +75,7 @@ func TestErrorPagesShowRouteDetailsOnlyToSignedInUsers(t *testing.T) {
 	}
 }
 
-func TestConsoleHostLinksToTheConsole(t *testing.T) {
+func TestErrorPageOnConsoleHostLinksToConsoleURL(t *testing.T) {
 	t.Parallel()
 	for port, want := range map[string]string{
 		"":             "https://console.example.com:8443/",

@@ -151,7 +151,7 @@ func TestFleetSessionEndsWhenServerOrAccountIsRemoved(t *testing.T) {
 	}
 }
 
-func TestClientCannotRequestOwnPlaceholderAsAccount(t *testing.T) {
+func TestLiteralOwnPlaceholderIsRefusedAsAccountName(t *testing.T) {
 	t.Parallel()
 	mesh := newFleetMesh(t, fleetServer("*", ""))
 	ws, _ := mesh.open("web-1", mesh.ana(), "(own)")

@@ -129,7 +129,7 @@ func (f *sshFleet) warnings() (text string) {
 	return text
 }
 
-func TestFleetThatDoesNotTrustCARaisesWarning(t *testing.T) {
+func TestWarningIsRaisedWhenSSHFleetDoesNotTrustCA(t *testing.T) {
 	t.Parallel()
 	for probed, names := range map[string][]string{"web-1": {"*"}, "web-2": {"web-1", "web-2"}} {
 		f := newSSHFleet(t, names...)
@@ -154,7 +154,7 @@ func TestFleetThatDoesNotTrustCARaisesWarning(t *testing.T) {
 	}
 }
 
-func TestFleetWarnsAfterItsServersWereReplaced(t *testing.T) {
+func TestSSHFleetLoginFailureWarnsAfterServersAreReplaced(t *testing.T) {
 	t.Parallel()
 	f := newSSHFleet(t, "web-1")
 	f.login(t, "web-1", "deploy works")
@@ -165,7 +165,7 @@ func TestFleetWarnsAfterItsServersWereReplaced(t *testing.T) {
 	f.eventually("the proxy warns about the server web-2", func() bool { return strings.Contains(f.warnings(), "server web-2") })
 }
 
-func TestSingleRefusingFleetServerRaisesNoWarning(t *testing.T) {
+func TestLoginFailureOnSingleSSHFleetServerRaisesNoWarning(t *testing.T) {
 	t.Parallel()
 	f := newSSHFleet(t, "*")
 	f.trustsCA.Store(true)
@@ -179,7 +179,7 @@ func TestSingleRefusingFleetServerRaisesNoWarning(t *testing.T) {
 	}
 }
 
-func TestFleetProbeAvoidsMistypedServers(t *testing.T) {
+func TestSSHFleetProbeSkipsServersWithHostKeyMismatch(t *testing.T) {
 	t.Parallel()
 	f := newSSHFleet(t, "*")
 
@@ -191,7 +191,7 @@ func TestFleetProbeAvoidsMistypedServers(t *testing.T) {
 	}
 }
 
-func TestPersonalAccountsWarnOnlyForSeveralUsers(t *testing.T) {
+func TestPersonalAccountLoginFailuresWarnOnlyIfSeveralUsersFail(t *testing.T) {
 	t.Parallel()
 	f := newSSHFleet(t, "*")
 	f.login(t, "web-1", "ana works")

@@ -243,7 +243,7 @@ func TestGatewayRunsOnlyInUpstreamRegion(t *testing.T) {
 
 // While the gateway only writes, the tunnel cannot detect the client's disconnect by reading, because the
 // gateway consumes no input.
-func TestWritingGatewayEndsWhenClientDisconnects(t *testing.T) {
+func TestWriteOnlyGatewayConnectionEndsWhenClientDisconnects(t *testing.T) {
 	t.Parallel()
 	ended := make(chan error, 1)
 	mesh := newGatewayMesh(t, func(s *gateway.Stream) (err error) {
@@ -274,7 +274,7 @@ func TestGatewayRouteNeverFallsBackToPlainTunnel(t *testing.T) {
 }
 
 // The server only echoes, so an HTTP check would fail. Doctor must do no more than connect.
-func TestDoctorOnlyConnectsToGatewayUpstream(t *testing.T) {
+func TestDoctorChecksGatewayUpstreamWithTCPConnectOnly(t *testing.T) {
 	t.Parallel()
 	mesh := newGatewayMesh(t, nil)
 	targets := mesh.proxy.Targets()

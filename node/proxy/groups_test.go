@@ -73,7 +73,7 @@ func TestUnknownGroupsAreDeniedOnlyByRoutesWithGroupRules(t *testing.T) {
 	}
 }
 
-func TestUnknownGroupsAreIgnoredIfNoRuleUsesThem(t *testing.T) {
+func TestUserWithUnknownGroupsIsUnaffectedIfNoRuleUsesTheirGroups(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: routesYAML + strings.ReplaceAll(groupRoutes, "okta/contractors", "other/contractors") +
 		"deny: [{users: [okta/00u1]}]\n"})

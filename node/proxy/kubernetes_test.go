@@ -209,7 +209,7 @@ func TestKubernetesExecRecordsCommand(t *testing.T) {
 	}
 }
 
-func TestKubernetesRecordsOutput(t *testing.T) {
+func TestKubernetesExecOutputIsRecorded(t *testing.T) {
 	t.Parallel()
 	mesh := newClusterMesh(t, options{routes: "audit: {content: true}\n",
 		app: clusterPrinting("\x01", "\x01out ", "\x03{}", "\x02error")})

@@ -116,7 +116,7 @@ func TestKubernetesProxyTokenIsSentOnlyToItsCluster(t *testing.T) {
 	}
 }
 
-func TestKubernetesProxyTokenRequiresMatchingCA(t *testing.T) {
+func TestKubernetesProxyTokenIsNotSentToClusterWithUntrustedCA(t *testing.T) {
 	t.Parallel()
 	public, private, _ := ed25519.GenerateKey(nil)
 	template := &x509.Certificate{IsCA: true, BasicConstraintsValid: true}

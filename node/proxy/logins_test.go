@@ -143,7 +143,7 @@ func TestKubernetesAndMCPLoginProbesClassifyResponses(t *testing.T) {
 	}
 }
 
-func TestLoginProbesAreAuditedAndNotRepeatedUntilChange(t *testing.T) {
+func TestLoginProbesAreAuditedAndRepeatedOnlyAfterChange(t *testing.T) {
 	t.Parallel()
 	var got atomic.Int64
 	mesh := newTestMesh(t, options{routes: loginRoute("kubernetes: {}\naudit: {on_failure: serve}"),
@@ -221,7 +221,7 @@ func TestUpstream401BecomesBadGateway(t *testing.T) {
 	}
 }
 
-func TestRelayed401ReachesUserOnlyIfNodeGeneratedIt(t *testing.T) {
+func TestRelayed401IsPassedOnOnlyIfRemoteProxyGeneratedIt(t *testing.T) {
 	t.Parallel()
 	for own, want := range map[string]int{
 		"": http.StatusBadGateway, "invalid_token": http.StatusUnauthorized,
@@ -252,7 +252,7 @@ func TestRelayed401ReachesUserOnlyIfNodeGeneratedIt(t *testing.T) {
 	}
 }
 
-func TestFarNodeSessionEndIsReportedDespiteTruncatedBody(t *testing.T) {
+func TestSessionEndedResponseFromRemoteProxySurvivesTruncatedBody(t *testing.T) {
 	t.Parallel()
 	far := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		w.Header().Set("X-Iapmesh-Response", "session_ended")

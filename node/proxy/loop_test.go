@@ -51,7 +51,7 @@ func TestForwardingLoopsGet508(t *testing.T) {
 	}
 }
 
-func TestApplicationCallsThroughMeshAreNotLoops(t *testing.T) {
+func TestApplicationCallsThroughMeshDoNotTriggerLoopDetection(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
 	// For the path /a/b/, the application calls /b/ on the route a, and passes on all headers that it

@@ -124,7 +124,7 @@ func TestMCPAppResourceIsAuthorizedAsItsTool(t *testing.T) {
 	}
 }
 
-func TestMCPAppResourceIsReadWithinSession(t *testing.T) {
+func TestMCPAppResourceIsReadInClientsMCPSession(t *testing.T) {
 	t.Parallel()
 	mesh, server := startApps(t, "us-east")
 	eng, _ := mesh.signInAs("okta/eng")

@@ -26,7 +26,7 @@ func messagesWithInput() map[string]string {
 	}
 }
 
-func TestMCPRecordsUserInput(t *testing.T) {
+func TestMCPAuditRecordsUserInputIfContentIsAudited(t *testing.T) {
 	t.Parallel()
 	routes := strings.NewReplacer("UPSTREAMS", "{url: http://APP}", "mcp: {}", "mcp: {}\naudit: {content: true}")
 	mesh := newTestMesh(t, options{routes: routes.Replace(mcpRoutes), app: &mcpServer{}})
@@ -58,7 +58,7 @@ func TestMCPRecordsUserInput(t *testing.T) {
 	}
 }
 
-func TestMCPRecordsDigestOfUserInput(t *testing.T) {
+func TestMCPAuditRecordsOnlyDigestOfInputIfContentIsNotAudited(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: strings.ReplaceAll(mcpRoutes, "UPSTREAMS", "{url: http://APP}"),
 		app: &mcpServer{}})

@@ -10,7 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 )
 
-func TestMCPToolRuleKeepsClientHandshakeAndListsWorking(t *testing.T) {
+func TestMCPToolRuleStillAllowsHandshakeAndListMethods(t *testing.T) {
 	t.Parallel()
 	const all = `{"logging":{},"tools":{},"completions":{},"resources":{"subscribe":true},"prompts":{}}`
 	routes := strings.NewReplacer("UPSTREAMS", "{url: http://APP}", "{groups: [okta/sre]}]",
@@ -60,7 +60,7 @@ func TestMCPToolRuleKeepsClientHandshakeAndListsWorking(t *testing.T) {
 	}
 }
 
-func TestMCPRecordsNameResourceAndToolError(t *testing.T) {
+func TestMCPAuditRecordsIncludeResourceURIAndToolError(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: strings.ReplaceAll(mcpRoutes, "UPSTREAMS", "{url: http://APP}"),
 		app: http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {

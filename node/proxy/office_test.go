@@ -8,7 +8,7 @@ import (
 
 const officeAgent = "Mozilla/4.0 (compatible; MSIE 7.0; Windows NT 10.0; Trident/7.0; ms-office; MSOffice 16)"
 
-func TestOfficeCanCheckLinks(t *testing.T) {
+func TestMicrosoftOfficeLinkCheckGets200WithoutSession(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
 
@@ -48,7 +48,7 @@ func TestOfficeCanCheckLinks(t *testing.T) {
 }
 
 // An ingress would take a 200 as permission to forward the request.
-func TestForwardAuthenticationRefusesOffice(t *testing.T) {
+func TestForwardAuthReturns401ToMicrosoftOfficeLinkCheck(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: askRoutes, ingresses: "127.0.0.0/8", http2: true})
 	const billing = "billing.example.com"

@@ -8,7 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-func TestResponseToInterruptedForwardedRequestDoesNotInviteRetry(t *testing.T) {
+func TestInterruptedForwardedRequestGetsNonRetryableResponse(t *testing.T) {
 	t.Parallel()
 	revoke := (*testMesh).revoke
 	quarantine := func(mesh *testMesh, _ string) {

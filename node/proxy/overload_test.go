@@ -68,7 +68,7 @@ func (mesh *testMesh) overload(ctx context.Context, route string, count int, edi
 	mesh.eventually("503 overloaded with Retry-After", shed.Load)
 }
 
-func TestHangingUpstreamsAreShed(t *testing.T) {
+func TestRequestsToHangingUpstreamsAreShedWhileOtherRoutesWork(t *testing.T) {
 	t.Parallel()
 	for name, c := range map[string]struct {
 		scheme, greeting string
@@ -108,7 +108,7 @@ func TestHangingUpstreamsAreShed(t *testing.T) {
 	}
 }
 
-func TestLoadSheddingIsReportedAndRecovers(t *testing.T) {
+func TestLoadSheddingRaisesWarningAndStopsAfterOverload(t *testing.T) {
 	t.Parallel()
 	var passed atomic.Int64
 	start, registry := time.Now(), prometheus.NewRegistry()

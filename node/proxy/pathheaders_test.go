@@ -14,7 +14,7 @@ var pathHeaders = []string{
 	"REQUEST_URI", "X-Request-Uri", "X-Path-Info", "X-Ingress-Path",
 }
 
-func TestClientsCannotSendPathHeaders(t *testing.T) {
+func TestClientSuppliedPathHeadersAreStripped(t *testing.T) {
 	t.Parallel()
 	for name, mesh := range map[string]*testMesh{
 		"local upstream": newTestMesh(t, options{}),

@@ -7,7 +7,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 )
 
-func TestRouteOptsInToEncodedPercentSigns(t *testing.T) {
+func TestAllowPathsSettingPermitsEncodedPercentSigns(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: routesYAML + `---
 kind: Route

@@ -51,8 +51,8 @@ func (l lastSignIns) LastSignIns(context.Context) ([]*iapmeshv1.SignIn, error) {
 
 // The test compares real proxies with three predictors on random configurations: Predict (used by `policy
 // explain` and the portal), ForTests (`policy test`) and ListAccess (`access`).
-// TestCommandsAgreeWithProxies in cmd/iapmesh checks fewer configurations through the commands themselves.
-func TestPredictionsAgreeWithProxies(t *testing.T) {
+// TestPolicyCommandsPredictProxyDecisions in cmd/iapmesh checks fewer configurations through the commands themselves.
+func TestPolicyPredictionsMatchRealProxyDecisions(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 

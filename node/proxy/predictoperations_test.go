@@ -103,7 +103,7 @@ type predictionFixture struct {
 	seen map[string]int
 }
 
-func TestPredictionsAgreeOnAccountsToolsAndTemporaryGroups(t *testing.T) {
+func TestPredictionsMatchProxyForAccountsToolsAndTemporaryGroups(t *testing.T) {
 	tier.LongWithoutRace(t)
 
 	t.Parallel()

@@ -152,7 +152,7 @@ func TestPathsInHeadersAreRewrittenForPrefix(t *testing.T) {
 	}
 }
 
-func TestRedirectAndAnswerRoutesNeedNoUpstream(t *testing.T) {
+func TestRedirectAndFixedResponseRoutesWorkWithoutUpstream(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{ingresses: "10.0.0.0/8", routes: strings.NewReplacer("https://new/", "https://new.example.com/").Replace(`---
 kind: Route
@@ -242,7 +242,7 @@ allow: [{authenticated: true}]
 
 // If forward auth allowed the request, the ingress would forward it to the application, although the route
 // defines a fixed response instead.
-func TestForwardAuthRefusesRouteWithFixedAnswer(t *testing.T) {
+func TestForwardAuthRefusesRouteWithFixedResponse(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{ingresses: "127.0.0.0/8", routes: `---
 kind: Route
@@ -256,7 +256,7 @@ allow: [{anyone: true}]
 	}
 }
 
-func TestEarlyHintsGetThePrefixOnce(t *testing.T) {
+func TestEarlyHintsLinkHeaderGetsPathPrefixOnlyOnce(t *testing.T) {
 	t.Parallel()
 	mesh := newFarMesh(t, options{routes: farRoutesYAML,
 		app: http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {

@@ -149,7 +149,7 @@ func TestPrivateRegionKeepsAffinityAndMCPSessions(t *testing.T) {
 	}
 }
 
-func TestPrivateProxyDelegatesSignInToUsersProxy(t *testing.T) {
+func TestPrivateProxyRedirectsToSignInEndpointOfRequestedHost(t *testing.T) {
 	t.Parallel()
 	mesh := newFarMesh(t, options{routes: farRoutesYAML}, "us")
 	mesh.makePrivate(keyring.NodeActive)

@@ -48,7 +48,7 @@ func TestRequestEndsWhenItsRouteChangesProtocol(t *testing.T) {
 
 // A request may wait for a newer view, in which its route has changed to a protocol that does not accept
 // cookies.
-func TestCookieIsRejectedIfRouteBecomesMCPWhileWaiting(t *testing.T) {
+func TestCookieIsRejectedIfRouteBecomesMCPWhileRequestAwaitsView(t *testing.T) {
 	t.Parallel()
 	server := &mcpServer{}
 	mesh := newTestMesh(t, options{routes: routeWith(""), app: server})

@@ -60,7 +60,7 @@ func TestEveryProtocolExceptPlainHTTPUsesConnectionQuota(t *testing.T) {
 	}
 }
 
-func TestEachTunnelCountsAsAConnection(t *testing.T) {
+func TestEachTunnelCountsAgainstConnectionQuota(t *testing.T) {
 	t.Parallel()
 	for name, routes := range map[string]string{"tcp": tcpRoutesYAML, "gateway": gatewayYAML} {
 		mesh := newTCPMesh(t)
@@ -90,7 +90,7 @@ func TestEachTunnelCountsAsAConnection(t *testing.T) {
 	}
 }
 
-func TestMCPMessagesCountAgainstTheUsersLimit(t *testing.T) {
+func TestLargeMCPMessagesCountAgainstUserDataQuota(t *testing.T) {
 	t.Parallel()
 	long := strings.Repeat("x", 100<<10)
 	mesh := newTestMesh(t, options{routes: routeWith("mcp: {}"), app: http.HandlerFunc(
@@ -156,7 +156,7 @@ func TestClientDisconnectEndsGatewayWaitingForServer(t *testing.T) {
 	mesh.eventually("the connection is returned to the user's quota", func() bool { return mesh.useAllConnections() != nil })
 }
 
-func TestLargeUploadCountsAsSeveralConnections(t *testing.T) {
+func TestLargeUploadCountsAsSeveralConnectionsInQuota(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: routeWith("kubernetes: {}"), app: http.HandlerFunc(
 		func(_ http.ResponseWriter, r *http.Request) { _, _ = io.Copy(io.Discard, r.Body) })})
@@ -170,7 +170,7 @@ func TestLargeUploadCountsAsSeveralConnections(t *testing.T) {
 	}
 }
 
-func TestStalledResponseWindowUsesConnectionQuota(t *testing.T) {
+func TestStalledResponseBufferCountsAgainstConnectionQuota(t *testing.T) {
 	t.Parallel()
 	dropped := make(chan struct{}, 2)
 	app := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {

@@ -78,7 +78,7 @@ func TestRateLimitCountsSurviveConfigurationChange(t *testing.T) {
 	mesh.expectStatuses(ana, "", "/", 200)
 }
 
-func TestFirstRateRefusalIsRecordedAndOthersAreCounted(t *testing.T) {
+func TestFirstRateLimitedRequestIsAuditedAndLaterOnesOnlyCounted(t *testing.T) {
 	t.Parallel()
 	for _, subject := range []string{"okta/00u1", ""} {
 		mesh := newTestMesh(t, options{routes: rateYAML})

@@ -85,7 +85,7 @@ func TestSlowOrTruncatedResponseGetsSeparateOutcomeRecord(t *testing.T) {
 	}
 }
 
-func TestOutcomeOfDeniedRequestIsNeitherSuccessNorRefusal(t *testing.T) {
+func TestDeniedRequestCountsAsRefusalOnlyInDecisionRecord(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
 	stranger, _ := mesh.signInAs("okta/strangers")
@@ -101,7 +101,7 @@ func TestOutcomeOfDeniedRequestIsNeitherSuccessNorRefusal(t *testing.T) {
 	}
 }
 
-func TestSpoolFillingDuringRequestFollowsOnFailure(t *testing.T) {
+func TestOnFailureSettingAppliesIfAuditSpoolFillsDuringRequest(t *testing.T) {
 	t.Parallel()
 	for onFailure, want := range map[string]int{"refuse": http.StatusServiceUnavailable, "serve": http.StatusOK} {
 		t.Run(onFailure, func(t *testing.T) {

@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-func TestEachRefusalIsEitherRecordedOrCounted(t *testing.T) {
+func TestEachRefusalIsEitherAuditedOrCountedExactlyOnce(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
 	total := func() int {

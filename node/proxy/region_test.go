@@ -358,7 +358,7 @@ func TestUnreachableNodeIsReportedOnceForAllRoutes(t *testing.T) {
 	}
 }
 
-func TestFarRegionRefusalsAndRenewalsReachClient(t *testing.T) {
+func TestRemoteRegionRefusalsAndTokenRenewalsAreRelayedToClient(t *testing.T) {
 	t.Parallel()
 	mesh := newFarMesh(t, options{routes: farRoutesYAML}, "us")
 	cookie, sid := mesh.signInAs("okta/finance")
@@ -521,7 +521,7 @@ allow: [{anyone: true}]
 	}
 }
 
-func TestClientCertificateIsValidOnlyInRegionThatVerifiesIt(t *testing.T) {
+func TestRequestAuthenticatedByClientCertIsNotRelayedCrossRegion(t *testing.T) {
 	t.Parallel()
 	bundle, issue := svids(t)
 	mesh := newFarMesh(t, options{routes: strings.Replace(`---
@@ -554,7 +554,7 @@ allow: [{services: [invoicer]}]
 	}
 }
 
-func TestAffinityHoldsInAnotherRegion(t *testing.T) {
+func TestAffinityCookiePinsClientToUpstreamInAnotherRegion(t *testing.T) {
 	t.Parallel()
 	var upstreams []string
 	for _, name := range []string{"a", "b", "c"} {

@@ -10,7 +10,7 @@ import (
 	"testing"
 )
 
-func TestChunkedRequestClosesOnlyAUsersConnection(t *testing.T) {
+func TestChunkedRequestClosesClientConnectionButNotRelayConnection(t *testing.T) {
 	t.Parallel()
 	mesh := newFarMesh(t, options{routes: farRoutesYAML}, "us")
 	node := &http.Transport{DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {

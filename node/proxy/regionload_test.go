@@ -13,7 +13,7 @@ import (
 
 // One connection between two nodes carries at most 250 concurrent requests, so 600 need several
 // connections.
-func TestConcurrentRequestsToAnotherRegionExceedOneConnection(t *testing.T) {
+func TestCrossRegionRequestsBeyondStreamLimitOfOneConnectionSucceed(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -50,7 +50,7 @@ func TestConcurrentRequestsToAnotherRegionExceedOneConnection(t *testing.T) {
 	users.Wait()
 }
 
-func TestNoRequestFailsWhenFarNodeStops(t *testing.T) {
+func TestNoRequestFailsWhenProxyInRemoteRegionStops(t *testing.T) {
 	t.Parallel()
 	mesh := newFarMesh(t, options{routes: farRoutesYAML}, "us-1", "us-2")
 

@@ -8,7 +8,7 @@ import (
 	"time"
 )
 
-func TestExpiredPingDiscardsThePipelinedRequest(t *testing.T) {
+func TestRequestPipelinedAfterExpiredPingIsNotServed(t *testing.T) {
 	t.Parallel()
 	mesh := newFarMesh(t, options{routes: farRoutesYAML}, "us")
 

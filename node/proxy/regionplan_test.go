@@ -18,7 +18,7 @@ func farProxy(name, region string, silent bool) *keyring.Node {
 		State: keyring.NodeActive, Silent: silent}
 }
 
-func TestSilentProxiesGetNoRequestsOrMetrics(t *testing.T) {
+func TestUnresponsiveProxiesAreExcludedFromRoutingAndMetrics(t *testing.T) {
 	t.Parallel()
 	mesh := newFarMesh(t, options{routes: farRoutesYAML}, "us")
 	cfg, registry := mesh.cfg, prometheus.NewRegistry()
@@ -93,7 +93,7 @@ func BenchmarkPlanAfterAJoin(b *testing.B) {
 	}
 }
 
-func TestPlanIsReusedWhenProxiesJoinAndLeave(t *testing.T) {
+func TestRoutingPlanIsNotRebuiltWhenProxiesJoinOrLeave(t *testing.T) {
 	t.Parallel()
 	mesh := newFarMesh(t, options{routes: farRoutesYAML}, "us")
 	older := mesh.views.Load()

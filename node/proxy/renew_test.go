@@ -149,7 +149,7 @@ func TestUnauthorizedResponseExplainsHowToSignIn(t *testing.T) {
 	}
 }
 
-func TestUncheckedSessionIsNotReportedAsEnded(t *testing.T) {
+func TestRenewalFailureDuringOutageIsNotReportedAsEndedSession(t *testing.T) {
 	t.Parallel()
 	const host = "billing.example.com"
 	for outage, want := range map[time.Duration]int{

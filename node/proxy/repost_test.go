@@ -60,7 +60,7 @@ func (mesh *testMesh) postForm(address, headers, body string, cookie *http.Cooki
 	return mesh.do(r)
 }
 
-func TestTrustedFormIsPostedAgain(t *testing.T) {
+func TestCrossSiteFormFromTrustedOriginGetsRepostPage(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: repostRoutes()})
 	for _, address := range []string{"wiki.example.com/saml/acs", "strict.example.com/app/acs"} {
@@ -93,7 +93,7 @@ func TestTrustedFormIsPostedAgain(t *testing.T) {
 	}
 }
 
-func TestOnlyTrustedFormsArePostedAgain(t *testing.T) {
+func TestOnlyFormsFromTrustedOriginsGetRepostPage(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: repostRoutes()})
 	const acs, setting = "wiki.example.com/saml/acs", "trusted_origins"
@@ -133,7 +133,7 @@ func TestOnlyTrustedFormsArePostedAgain(t *testing.T) {
 }
 
 // The second post is same-origin. A wildcard in trusted_origins also matches the route's own host.
-func TestSecondPostWithoutSessionOffersSignIn(t *testing.T) {
+func TestRepostedFormWithoutSessionGetsSignInLink(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: repostRoutes()})
 	for address, link := range map[string]string{
@@ -186,7 +186,7 @@ func (mesh *testMesh) beginForm(host string) (status int, responses *bufio.Reade
 	return res.StatusCode, responses
 }
 
-func TestWaitingFormsAreLimited(t *testing.T) {
+func TestPendingFormRepostsBeyondLimitGet503(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: repostRoutes()})
 	for i := range 8 {
@@ -202,7 +202,7 @@ func TestWaitingFormsAreLimited(t *testing.T) {
 	mesh.get("wiki.example.com", "/", mesh.ana()).echo(t)
 }
 
-func TestSlowFormTimesOut(t *testing.T) {
+func TestFormRepostWithStalledBodyGets408(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: repostRoutes()})
 	_, responses := mesh.beginForm("slow.example.com")
@@ -218,7 +218,7 @@ func TestSlowFormTimesOut(t *testing.T) {
 }
 
 // An ingress does not pass the form to the proxy, and treats any 2xx response as permission to forward it.
-func TestFormBehindIngressIsRefused(t *testing.T) {
+func TestFormRepostIsRefusedBehindIngress(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: repostRoutes(), ingresses: "127.0.0.0/8", http2: true})
 	lines := strings.Split(strings.TrimSpace(fromProvider), "\n")
@@ -247,7 +247,7 @@ func TestFormBehindIngressIsRefused(t *testing.T) {
 	}
 }
 
-func TestFormForAnotherRegionIsPostedAgain(t *testing.T) {
+func TestCrossSiteFormIsRepostedToUpstreamInAnotherRegion(t *testing.T) {
 	t.Parallel()
 	routes := strings.ReplaceAll(repostRoutes(), `"http://APP"`, `"http://APP", region: us-east`)
 	mesh := newFarMesh(t, options{routes: routes}, "us")

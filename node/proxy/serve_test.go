@@ -135,7 +135,7 @@ func TestCertificatesAreFoundByNameAndReloaded(t *testing.T) {
 	}
 }
 
-func TestValidCertificateIsPreferred(t *testing.T) {
+func TestValidCertificateIsPreferredOverExpiredOrNotYetValid(t *testing.T) {
 	t.Parallel()
 	dir, yesterday, tomorrow := t.TempDir(), time.Now().Add(-24*time.Hour), time.Now().Add(24*time.Hour)
 	acmeFiles := writePair(t, dir, "acme", "acme.test")

@@ -235,7 +235,7 @@ func TestInvalidServiceTokensAreRefused(t *testing.T) {
 	}
 }
 
-func TestRefusedTokensAreAttributedToTheirSigner(t *testing.T) {
+func TestRefusedTokenIsAuditedWithCallerOnlyIfSignatureIsValid(t *testing.T) {
 	t.Parallel()
 	const host = "shop.example.com"
 	s := newServiceFixture(t, options{})
@@ -303,7 +303,7 @@ allow: [{services: [ci]}]
 }
 
 // The application may itself accept tokens from the same CI platform.
-func TestTokenForApplicationIsPassedThrough(t *testing.T) {
+func TestBearerTokenMeantForApplicationIsForwardedUnchanged(t *testing.T) {
 	t.Parallel()
 	s := newServiceFixture(t, options{})
 	cookie, _ := s.signInAs()

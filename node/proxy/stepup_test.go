@@ -89,7 +89,7 @@ func TestDenialPageOffersStepUpThatWouldGrantAccess(t *testing.T) {
 	}
 }
 
-func TestTemporaryGroupIsOfferedBeforeStepUp(t *testing.T) {
+func TestDenialPageOffersTemporaryAccessBeforeStepUp(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: billingFor("[{groups: [temporary/root], mfa: 1h}]", "all")})
 	visit := func() string {
@@ -217,7 +217,7 @@ func TestOpenConnectionSurvivesMFAExpiry(t *testing.T) {
 	}
 }
 
-func TestDecisionRecordsACRWhenDeniedOrRequired(t *testing.T) {
+func TestDecisionRecordIncludesACRIfDeniedOrRuleRequiresIt(t *testing.T) {
 	t.Parallel()
 	for allow, want := range map[string]string{
 		"[{groups: [okta/finance], acr: [phr]}]":  "phr",

@@ -73,7 +73,7 @@ func commonNameFor(c *proxy.Certificates, host string) string {
 	return found.Leaf.Subject.CommonName
 }
 
-func TestPrecedenceOfStoredCertificates(t *testing.T) {
+func TestStoredCertificatesRankAfterFilesAndBeforeACME(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	acmeFiles := writePair(t, dir, "acme", "acme.test")
@@ -125,7 +125,7 @@ func TestClientWithoutSNIGetsValidStoredCertificate(t *testing.T) {
 	}
 }
 
-func TestSupersededStoredCertificateIsNoProblem(t *testing.T) {
+func TestExpiredStoredCertificateWithReplacementRaisesNoWarning(t *testing.T) {
 	t.Parallel()
 	var store certificateStore
 	store.put(keyring.GroupProxies, "old", expiredFor("old", "app.test"))
@@ -138,7 +138,7 @@ func TestSupersededStoredCertificateIsNoProblem(t *testing.T) {
 	}
 }
 
-func TestStoredCertificateOfEachRegion(t *testing.T) {
+func TestRegionalStoredCertificateOverridesGlobalCertificate(t *testing.T) {
 	t.Parallel()
 	var store certificateStore
 	store.put(keyring.GroupProxies, "apps", validFor("global", "app.test"))
@@ -155,7 +155,7 @@ func TestStoredCertificateOfEachRegion(t *testing.T) {
 	}
 }
 
-func TestStoredCertificatesFollowStateChanges(t *testing.T) {
+func TestStoredCertificatesAreReloadedWhenStateChanges(t *testing.T) {
 	t.Parallel()
 	store, c := certificateStore{err: errors.New("wrong key")}, withoutFiles()
 	store.put(keyring.GroupProxies, "apps", validFor("apps", "app.test"))

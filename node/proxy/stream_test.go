@@ -279,7 +279,7 @@ func TestShortChunkedResponseIsSentWithoutFlush(t *testing.T) {
 	}
 }
 
-func TestUploadsStreamBothWays(t *testing.T) {
+func TestUploadAndResponseAreStreamedInFullDuplex(t *testing.T) {
 	t.Parallel()
 	for _, http2 := range []bool{false, true} {
 		t.Run(fmt.Sprint("HTTP/2 ", http2), func(t *testing.T) {

@@ -88,7 +88,7 @@ func TestAssertionIncludesTemporaryGroupOnlyDuringMembership(t *testing.T) {
 	}
 }
 
-func TestDenyRulesIgnoreLookalikesOfTemporaryGroup(t *testing.T) {
+func TestProviderGroupNamedLikeTemporaryGroupDoesNotMatchDenyRules(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: billingFor(
 		"[{authenticated: true}], deny: [{groups: [temporary/root], paths: [/review/]}]", "matched") + `
@@ -125,7 +125,7 @@ func TestKubernetesImpersonationIncludesTemporaryGroup(t *testing.T) {
 	}
 }
 
-func TestWithdrawnMembershipClosesDependentConnections(t *testing.T) {
+func TestWithdrawingTemporaryMembershipClosesDependentConnections(t *testing.T) {
 	t.Parallel()
 	const only, also = "[{groups: [temporary/root]}]", "[{groups: [temporary/root]}, {groups: [okta/finance]}]"
 	for name, tc := range map[string]struct {

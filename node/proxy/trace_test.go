@@ -103,7 +103,7 @@ allow: [{anyone: true}]
 	}
 }
 
-func TestOnlyAuthenticatedCallerContinuesTrace(t *testing.T) {
+func TestTraceIsContinuedOnlyForAuthenticatedCallers(t *testing.T) {
 	t.Parallel()
 	mesh := newTracedMesh(t, options{routes: strings.Replace(routesYAML, "allow: [{anyone: true}]",
 		"identity_providers: [okta]\nallow: [{anyone: true}]", 1)})

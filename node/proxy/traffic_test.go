@@ -43,7 +43,7 @@ func scriptedLogin(s *gateway.Stream) error {
 	return errors.New(step)
 }
 
-func TestTrafficCountsEachGatewayLoginOnce(t *testing.T) {
+func TestTrafficStatsCountEachGatewayLoginOnce(t *testing.T) {
 	t.Parallel()
 
 	for name, far := range map[string][]string{"one region": nil, "across regions": {"us-1"}} {

@@ -243,7 +243,7 @@ func TestUpstreamFrameBufferCountsAgainstMemoryBudget(t *testing.T) {
 	}
 }
 
-func TestWaitingRequestsAreNotChargedForTheFrameBuffer(t *testing.T) {
+func TestWaitingRequestsReserveNoMemoryForFrameBuffer(t *testing.T) {
 	t.Parallel()
 	const memory, count = 8 << 20, 30 // the budget holds fewer than 20 frame buffers
 	for name, c := range map[string]struct {
@@ -285,7 +285,7 @@ func TestWaitingRequestsAreNotChargedForTheFrameBuffer(t *testing.T) {
 	}
 }
 
-func TestQuietGRPCStreamsAreNotChargedForTheFrameBuffer(t *testing.T) {
+func TestIdleGRPCStreamsReserveNoMemoryForFrameBuffer(t *testing.T) {
 	t.Parallel()
 	const memory, count = 8 << 20, 30
 	began, results := make(chan string, count), make(chan string, count)
@@ -397,7 +397,7 @@ func TestStalledUploadsDoNotExhaustConnectionWindow(t *testing.T) {
 	mesh.waitForFreeMemory(mesh.front, memory)
 }
 
-func TestStalledUploadsWithinTheRoutesShareAreNotInterrupted(t *testing.T) {
+func TestStalledUploadsWithinRouteMemoryBudgetAreNotShed(t *testing.T) {
 	t.Parallel()
 	mesh := newUploadMesh(t, 17*inflow.Window/4, 16<<10, readsOneWindow)
 	c, conn := mesh.rawClient(t)
@@ -435,7 +435,7 @@ func TestUploadCannotExceedFlowControlWindow(t *testing.T) {
 	}
 }
 
-func TestRefusedUploadIsDiscarded(t *testing.T) {
+func TestBodyOfRefusedHTTP2UploadIsClosed(t *testing.T) {
 	t.Parallel()
 	mesh := newUploadMesh(t, 1<<30, 16<<10, readsOneWindow)
 	body, client := io.Pipe()
@@ -451,7 +451,7 @@ func TestRefusedUploadIsDiscarded(t *testing.T) {
 }
 
 // By default, Go 1.27 refuses more than 500 header lines, and Go 1.26 does not.
-func TestHeadersAreLimitedOnlyBySize(t *testing.T) {
+func TestRequestHeadersAreLimitedBySizeNotByCount(t *testing.T) {
 	t.Parallel()
 	const lines = 600
 	mesh := newUploadMesh(t, 1<<30, 16<<10, func(http.ResponseWriter, *http.Request) {})

@@ -10,7 +10,7 @@ import (
 	"testing"
 )
 
-func TestRouteWithVerifyCAAcceptsAnotherName(t *testing.T) {
+func TestVerifyCARouteAcceptsUpstreamCertificateForOtherHostName(t *testing.T) {
 	t.Parallel()
 	app := httptest.NewUnstartedServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {}))
 	app.Config.ErrorLog = log.New(io.Discard, "", 0)

@@ -100,7 +100,7 @@ func (s *fullSpool) Healthy() error {
 	return nil
 }
 
-func TestFullSpoolWarnsAboutRoutesThatRequireAudit(t *testing.T) {
+func TestFullAuditSpoolWarnsAboutRoutesThatRequireAudit(t *testing.T) {
 	t.Parallel()
 	s := &fullSpool{}
 	mesh := newTestMesh(t, options{spool: s, routes: farRoutesYAML + "audit: {on_failure: serve}\n"})

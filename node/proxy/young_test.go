@@ -10,7 +10,7 @@ import (
 
 // The gate does not watch a request during its first milliseconds. A revocation in that time must still
 // take effect.
-func TestRevocationAbortsRequestThatJustStarted(t *testing.T) {
+func TestRevocationAbortsRequestInItsFirstMilliseconds(t *testing.T) {
 	t.Parallel()
 	var mesh *testMesh
 	mesh = newTestMesh(t, options{app: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {

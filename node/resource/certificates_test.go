@@ -8,7 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-func TestSettingsCertificatesValidation(t *testing.T) {
+func TestSettingsRejectInvalidDuplicateOrTooManyCertificates(t *testing.T) {
 	t.Parallel()
 	entries := func(n int) (list string) {
 		for i := range n {

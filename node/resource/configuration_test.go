@@ -31,7 +31,7 @@ func routes(hostsAndPaths ...string) string {
 	return b.String()
 }
 
-func TestMatch(t *testing.T) {
+func TestMatchSelectsRouteByHostAndLongestPathPrefix(t *testing.T) {
 	t.Parallel()
 	c, err := compile(t, routes(
 		"root=a.example.com/", "api=a.example.com/api", "v2=a.example.com/api/v2/",
@@ -112,7 +112,7 @@ func TestLeadsElsewhereDetectsAlternativePathSpellings(t *testing.T) {
 	}
 }
 
-func TestRouteSelectorMatching(t *testing.T) {
+func TestRouteSelectorMatchesByNameWildcardOrTag(t *testing.T) {
 	t.Parallel()
 	r := &resource.Route{Name: "billing-eu", Tags: map[string]string{"team": "finance", "empty": ""}}
 	for selector, want := range map[string]bool{
@@ -329,7 +329,7 @@ func TestParseRejectsInvalidFieldValues(t *testing.T) {
 
 // An unset rotation period means the default, and zero disables the rotation. Both must survive a round
 // trip through canonical JSON.
-func TestSecretRotationPeriods(t *testing.T) {
+func TestSecretRotationUsesDefaultIfUnsetAndIsDisabledByZero(t *testing.T) {
 	t.Parallel()
 	type periods struct{ ca, group, gossip time.Duration }
 	for extra, want := range map[string]periods{
@@ -397,7 +397,7 @@ func TestTCPRoutesMatchByHostAndPort(t *testing.T) {
 
 // Terraform validates one document at a time. Check must accept references to documents that may come
 // later, but report the document's own mistakes.
-func TestCheckValidatesSingleDocument(t *testing.T) {
+func TestCheckReportsOwnErrorsOfDocumentButAllowsUnresolvedReferences(t *testing.T) {
 	t.Parallel()
 	const route = "kind: Route\nname: r\nhosts: [a.test]\nidentity_providers: [okta]\nzone: internal\n"
 	for name, tc := range map[string]struct{ text, want string }{

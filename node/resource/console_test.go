@@ -10,7 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-func TestConsoleHostAndRoleValidation(t *testing.T) {
+func TestInvalidConsoleHostsAndRolesAreRejected(t *testing.T) {
 	t.Parallel()
 	const rest = `
 ---
@@ -40,7 +40,7 @@ func TestConsoleHostAndRoleValidation(t *testing.T) {
 	}
 }
 
-func TestConsoleRoleNeedsVerifiedAddressFromItsProvider(t *testing.T) {
+func TestConsoleRoleByEmailRequiresVerifiedEmailFromNamedProvider(t *testing.T) {
 	t.Parallel()
 	const kim, team = "email:okta/Kim@example.com", "okta/team@example.com"
 	console := resource.Console{Owners: []string{kim, team}}

@@ -12,7 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-func TestConsoleSignInSettingsAreReviewed(t *testing.T) {
+func TestReviewRefusesOrWarnsAboutFaultyConsoleSignInSettings(t *testing.T) {
 	t.Parallel()
 	const (
 		people = "owners: [okta/platform], "

@@ -6,7 +6,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-func TestAuditContentRequiresGateway(t *testing.T) {
+func TestContentAuditingIsRejectedOnPlainHTTPRoutes(t *testing.T) {
 	t.Parallel()
 	for protocol, ok := range map[string]bool{"": false, "mcp: {}": true} {
 		_, err := resource.Parse("mesh.yaml", []byte(toolRoute+"audit: {content: true}\n"+protocol))

@@ -44,7 +44,7 @@ func deviceRoute(fields string) string {
 	return "--- {kind: Route, name: app, hosts: [app.example.com], " + website + fields + "}\n"
 }
 
-func TestDeviceAuthorityValidation(t *testing.T) {
+func TestInvalidDeviceAuthorityIsRejected(t *testing.T) {
 	t.Parallel()
 	ca := deviceCA(1)
 	laptops := func(ca string, fields ...string) string { return baseMeshYAML + authority("laptops", ca, fields...) }
@@ -132,7 +132,7 @@ func TestUnsatisfiableRulesCauseWarnings(t *testing.T) {
 	}
 }
 
-func TestAnyoneRuleWithDeviceIsNotPublic(t *testing.T) {
+func TestAnyoneRuleRequiringDeviceIsNotReportedAsPublicAccess(t *testing.T) {
 	t.Parallel()
 	config, _, said := applyAfter(nil, baseMeshYAML+twoAuthorities()+
 		deviceRoute("allow: [{anyone: true, devices: laptops}, {anyone: true, acr: phr}, {groups: [okta/eng]}]"))

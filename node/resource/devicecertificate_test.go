@@ -13,7 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-func TestAuthorityIDSelectsDeviceNameFromCertificate(t *testing.T) {
+func TestAuthorityIDSettingSelectsCertificateFieldUsedAsDeviceName(t *testing.T) {
 	t.Parallel()
 	ca, err := mdm.New("Laptops")
 	if err != nil {

@@ -7,7 +7,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-func TestDurableAfterAnswerRequiresPlainHTTP(t *testing.T) {
+func TestAsyncAuditModeIsAcceptedOnlyOnPlainHTTPRoutes(t *testing.T) {
 	t.Parallel()
 	const route = "kind: Route\nname: a\nhosts: [a.example.com]\naudit: {durable: after_answer}\n"
 	for rest, refused := range map[string]bool{

@@ -12,7 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-func TestToolRulesWithoutEndpointWarn(t *testing.T) {
+func TestMCPToolRulesWithoutEndpointPathCauseWarning(t *testing.T) {
 	t.Parallel()
 	const (
 		allow = "\nallow: [{anyone: true, tools: [a]}]"
@@ -56,7 +56,7 @@ func TestMCPAtRootCannotBeCombinedWithPath(t *testing.T) {
 	}
 }
 
-func TestDenialBelowMCPEndpointNamesEndpoint(t *testing.T) {
+func TestDenialOfSubpathOfMCPEndpointReportsEndpointCondition(t *testing.T) {
 	t.Parallel()
 	config, _ := compileText(t, toolRoute+"path: /mcp\nmcp: {}\nallow: [{anyone: true, tools: [a]}]")
 	r := &policy.Request{Anonymous: true, Route: "t", Method: "GET", Host: "t.example.com", Path: "/mcp/export",

@@ -31,7 +31,7 @@ func TestErrorsListTheInvalidResource(t *testing.T) {
 	}
 }
 
-func TestProblemsNameTheirField(t *testing.T) {
+func TestValidationProblemsIdentifyTheInvalidField(t *testing.T) {
 	t.Parallel()
 	const route = "kind: Route, name: a, hosts: [a.example.com], "
 	for _, fields := range []string{

@@ -61,7 +61,7 @@ func withControlText(v reflect.Value, path string, check func(path string)) {
 	}
 }
 
-func TestValidationErrorsEscapeEveryField(t *testing.T) {
+func TestValidationErrorsEscapeControlCharactersInEveryField(t *testing.T) {
 	t.Parallel()
 	docs := must.Get(resource.Parse("mesh.yaml", []byte(allKindsYAML)))
 	for i, doc := range docs {
@@ -83,7 +83,7 @@ func TestValidationErrorsEscapeEveryField(t *testing.T) {
 	}
 }
 
-func TestSyntaxErrorsAreEscaped(t *testing.T) {
+func TestSyntaxErrorsEscapeControlCharacters(t *testing.T) {
 	t.Parallel()
 	const text = `"X\e[2J\nforged"`
 	for _, yaml := range []string{

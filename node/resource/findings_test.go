@@ -34,7 +34,7 @@ func reviewStored(t *testing.T, text string) finding.List {
 	return findings
 }
 
-func TestShortenedFindingsKeepUnprovenRules(t *testing.T) {
+func TestTruncatedFindingsKeepUnprovenMarker(t *testing.T) {
 	t.Parallel()
 	const (
 		harmless = `@id("a%d") forbid (principal, action, resource in Zone::"z");`
@@ -61,7 +61,7 @@ func TestShortenedFindingsKeepUnprovenRules(t *testing.T) {
 	}
 }
 
-func TestTooManyAMRValuesAreUnproven(t *testing.T) {
+func TestFindingIsMarkedUnprovenIfRuleHasTooManyAMRValues(t *testing.T) {
 	t.Parallel()
 	const mesh = `--- {kind: Settings, name: mesh, issuer: "https://auth.example.com", sign_in_host: auth.example.com}
 --- {kind: IdentityProvider, name: okta, oidc: {issuer: "https://idp.example.com", client_id: mesh}}
@@ -79,7 +79,7 @@ func TestTooManyAMRValuesAreUnproven(t *testing.T) {
 	}
 }
 
-func TestWideningsHaveCodesAndObjects(t *testing.T) {
+func TestAccessWideningFindingsIncludeCodeAndAffectedResources(t *testing.T) {
 	t.Parallel()
 	const (
 		admin    = "--- {kind: Route, name: admin, hosts: [app.example.com], path: /admin, answer: {status: 200}}"

@@ -32,7 +32,7 @@ func loginAt(host, account string, who identity.Identity) policy.Request {
 		Now: time.Date(2027, 1, 4, 12, 0, 0, 0, time.UTC)}
 }
 
-func TestSSHFleetRouteValidation(t *testing.T) {
+func TestInvalidSSHFleetRouteIsRefusedOrCausesWarning(t *testing.T) {
 	t.Parallel()
 	change := strings.NewReplacer
 	for _, tc := range []struct {

@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-func TestGatewayRouteValidation(t *testing.T) {
+func TestInvalidSSHAndDatabaseRoutesAreRejected(t *testing.T) {
 	t.Parallel()
 	const (
 		key      = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIOMqqnkVzrm0SdG6UOoqKLsabgH5C9okWi0dh2l9GKJl"

@@ -8,7 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-func TestProviderGroupSettingsValidation(t *testing.T) {
+func TestFaultyProviderGroupSettingsAreRejectedOrCauseWarning(t *testing.T) {
 	t.Parallel()
 	const (
 		oidc   = "oidc: {issuer: https://idp.example.com, client_id: c"
@@ -50,7 +50,7 @@ func TestProviderGroupSettingsValidation(t *testing.T) {
 	}
 }
 
-func TestEntraGroupByNameGetsAWarning(t *testing.T) {
+func TestEntraGroupReferencedByNameCausesWarning(t *testing.T) {
 	t.Parallel()
 	const id = "3f2504e0-4f89-11d3-9a0c-0305e82c3301"
 	for _, test := range []struct{ tenant, rules, want string }{

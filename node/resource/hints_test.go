@@ -47,7 +47,7 @@ func eachMapping(t reflect.Type, f func(keys, switches []string)) {
 }
 
 // The mesh.yaml parser and the Terraform provider both get their "did you mean" hints from names.Suggest.
-func TestKeySuggestionsNeverWidenAccess(t *testing.T) {
+func TestUnknownFieldHintsNeverSuggestFieldThatWidensAccess(t *testing.T) {
 	t.Parallel()
 	check := func(keys, switches []string) {
 		never := func(word, key string) {

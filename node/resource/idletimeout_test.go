@@ -8,7 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-func TestIdleTimeoutValidation(t *testing.T) {
+func TestInvalidIdleTimeoutIsRejectedAndZeroCausesWarning(t *testing.T) {
 	t.Parallel()
 	for _, tc := range []struct{ upstream, timeout, want string }{
 		{"tcp://a:1", "15m", "<nil> []"},

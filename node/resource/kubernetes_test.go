@@ -18,7 +18,7 @@ func clusterRoute(fields string) ([]resource.Document, error) {
 		fields+"}"))
 }
 
-func TestKubernetesRouteValidation(t *testing.T) {
+func TestKubernetesRouteRejectsIncompatibleFields(t *testing.T) {
 	t.Parallel()
 	for fields, refused := range map[string]string{
 		clusterUpstream + "assertion: {groups: all}":                  "",
@@ -82,7 +82,7 @@ func TestKubernetesReadAccessExcludesExecAndProxy(t *testing.T) {
 	}
 }
 
-func TestKubernetesProxyTokenValidation(t *testing.T) {
+func TestKubernetesProxyTokenRejectsIncompatibleUpstreamsAndHeaders(t *testing.T) {
 	t.Parallel()
 	const good = `upstreams: [{url: "https://kubernetes.default.svc", region: eu}]`
 	for fields, refused := range map[string]string{

@@ -7,7 +7,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-func TestMCPRouteValidation(t *testing.T) {
+func TestMCPRouteRejectsInvalidUpstreamsRedirectURIsAndMetadataHosts(t *testing.T) {
 	t.Parallel()
 	const app = `upstreams: [{url: "http://10.0.0.9:8080"}], `
 	redirect := func(uri string) string { return app + `mcp: {redirect_uris: ["` + uri + `"]}` }

@@ -58,7 +58,7 @@ func TestImpossibleMFARequirementsAreReported(t *testing.T) {
 }
 
 // The Terraform provider validates each resource this way.
-func TestReviewWorksWithoutAConfiguration(t *testing.T) {
+func TestReviewChecksSingleResourceWithoutFullConfiguration(t *testing.T) {
 	t.Parallel()
 	docs := must.Get(resource.Parse("mesh.yaml", []byte(`
 {kind: Settings, name: mesh, issuer: 'https://auth.example.com', sign_in_host: auth.example.com,

@@ -54,7 +54,7 @@ func TestWarningNamesProvidersWithPublicSignUp(t *testing.T) {
 	}
 }
 
-func TestOpenProviderWarningFollowsTheChange(t *testing.T) {
+func TestPublicSignUpWarningAppearsOnlyIfChangeWidensAccess(t *testing.T) {
 	t.Parallel()
 	const (
 		all           = "(principal, action, resource)"

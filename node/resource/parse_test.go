@@ -78,7 +78,7 @@ trusted_origins: ["https://shop.example.com:8443", "chrome-extension://abc"]
 {kind: TemporaryGroup, name: root, requesters: [okta/eng], approvers: [okta/leads], max: 4h}
 ` + authority("laptops", deviceCA(1))
 
-func TestEveryKindParsesAndCompiles(t *testing.T) {
+func TestEveryResourceKindParsesAndCompiles(t *testing.T) {
 	t.Parallel()
 	docs, err := resource.Parse("mesh.yaml", []byte(allKindsYAML))
 	if err != nil {
@@ -235,7 +235,7 @@ func TestParseReportsAllProblemsAtOnce(t *testing.T) {
 	}
 }
 
-func TestCanonicalKind(t *testing.T) {
+func TestCanonicalKindNormalizesNameOrSuggestsCorrection(t *testing.T) {
 	t.Parallel()
 	for in, want := range map[string]string{"route": "Route", "Routes": "Route", "policies": "Policy",
 		"identityproviders": "IdentityProvider"} {

@@ -70,7 +70,7 @@ func TestPersonalAccountIsDerivedFromEmailOrClaim(t *testing.T) {
 	}
 }
 
-func TestPersonalAccountRequiresExplicitOwnRule(t *testing.T) {
+func TestPersonalAccountIsAllowedOnlyByRuleWithOwnPlaceholder(t *testing.T) {
 	t.Parallel()
 	cedar := func(effect, conditions string) string {
 		return `--- {kind: Policy, name: p, cedar: '@id("p") ` + effect + " (principal, action, resource) " + conditions + ";'}"
@@ -122,7 +122,7 @@ func TestPersonalAccountRequiresExplicitOwnRule(t *testing.T) {
 	}
 }
 
-func TestPersonalAccountsValidation(t *testing.T) {
+func TestInvalidPersonalAccountSettingsAreRefused(t *testing.T) {
 	t.Parallel()
 	own := func(fields string) string {
 		return fleetOf(template, "ssh: {personal_accounts: {"+fields+"}}"+allowOwn)

@@ -14,7 +14,7 @@ func parseRate(upstream, rate string) ([]resource.Document, error) {
 		"upstreams: [{url: '"+upstream+"'}]\nrate: "+rate+"\n"))
 }
 
-func TestRateKeepsItsSpellingWhenStored(t *testing.T) {
+func TestRateLimitIsStoredWithItsOriginalText(t *testing.T) {
 	t.Parallel()
 	for text, want := range map[string]struct {
 		upstream string
@@ -43,7 +43,7 @@ func TestRateKeepsItsSpellingWhenStored(t *testing.T) {
 	}
 }
 
-func TestBadRateNamesTheFieldAndAnExample(t *testing.T) {
+func TestInvalidRateLimitErrorNamesFieldAndShowsExample(t *testing.T) {
 	t.Parallel()
 	for _, text := range []string{"60", "0", "0/m", "-1/m", "+1/m", "060/m", "60/min", "60/M", "60/d", "60/",
 		"/m", "1.5/s", "1e3/s", "60 / m", "10/5m", "60/m/m", "1000001/h", strings.Repeat("9", 500) + "/s", `""`} {

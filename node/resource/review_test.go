@@ -13,7 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-func TestReviewRefusesOnlyChangedResources(t *testing.T) {
+func TestReviewReturnsErrorsOnlyForChangedResources(t *testing.T) {
 	t.Parallel()
 	const head = "kind: IdentityProvider\nname: okta\noidc: {issuer: https://example.okta.com, client_id: c}\n" +
 		"---\nkind: Route\nname: r\nhosts: [r.example.com]\nanswer: {status: 200}\n"

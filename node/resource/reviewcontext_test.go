@@ -70,7 +70,7 @@ func TestInterruptedReviewCachesNoPartialResult(t *testing.T) {
 }
 
 // This test measures work by counting allocations, so it must not run in parallel.
-func TestCanceledReviewSkipsItsSearches(t *testing.T) {
+func TestCanceledReviewSkipsExpensiveAnalysis(t *testing.T) {
 	work := func(ctx context.Context) float64 {
 		fresh := []*resource.Configuration{flawedRoutes(20), flawedRoutes(20)} // AllocsPerRun warms up once
 		return testing.AllocsPerRun(1, func() {

@@ -12,7 +12,7 @@ import (
 const publicKey = `{"keys":[{"kty":"EC","crv":"P-256","x":"MKBCTNIcKUSDii11ySs3526iDZ8AiTo7Tu6KPAqv7D4",
 "y":"4Etl6SRW2YiLUrN5vfvVHuhp7x8PxltmWWlbbM4IFyM","kid":"1"}]}`
 
-func TestServiceTokenRuleValidation(t *testing.T) {
+func TestInvalidOrOverlyBroadServiceTokenRulesAreRejected(t *testing.T) {
 	t.Parallel()
 	const gitHub, gitLab = "issuer: https://token.actions.githubusercontent.com", "issuer: https://gitlab.com/"
 	for token, want := range map[string]string{

@@ -101,7 +101,7 @@ func TestACRUnsupportedByEntraCausesWarning(t *testing.T) {
 	}
 }
 
-func TestUncheckableDeniedServersAreWarnedAboutOnce(t *testing.T) {
+func TestUnverifiableServerNamesInDenyRuleWarnOnlyWhenAdded(t *testing.T) {
 	t.Parallel()
 	var c *resource.Configuration
 	for _, step := range []struct{ rules, want string }{
@@ -160,7 +160,7 @@ func TestPersonalAccountsThatMatchNoUserCauseWarning(t *testing.T) {
 	}
 }
 
-func TestZeroApprovalsGetsAWarning(t *testing.T) {
+func TestTemporaryGroupWithZeroApprovalsCausesWarning(t *testing.T) {
 	t.Parallel()
 	for field, want := range map[string]string{"approvals: 0": "needs one approval", "approvals: 1": "", "": ""} {
 		file := []byte("{kind: TemporaryGroup, name: root, requesters: [a/b], approvers: [a/c], max: 1h, " + field + "}")

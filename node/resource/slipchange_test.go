@@ -68,7 +68,7 @@ func numbered(n int, format string) string {
 }
 
 // A search that tried every combination of these values would give up, and report that instead.
-func TestEachValueOfLongListsIsChecked(t *testing.T) {
+func TestApplyChecksEveryValueInLongRuleLists(t *testing.T) {
 	t.Parallel()
 	lists := fmt.Sprintf("groups: [%s], ips: [%s], methods: [read, write], ", numbered(500, "okta/g%d"),
 		numbered(250, "10.%d.0.0/16"))

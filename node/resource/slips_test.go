@@ -359,7 +359,7 @@ func TestRuleMistakesCauseRefusalOrWarning(t *testing.T) {
 	}
 }
 
-func TestEveryFieldAndAttributeHasMistakeCase(t *testing.T) {
+func TestEveryRuleFieldAndAttributeIsCoveredByMistakeTests(t *testing.T) {
 	t.Parallel()
 	check := func(name, word string, slips []ruleMistake) {
 		if !slices.ContainsFunc(slips, func(s ruleMistake) bool { return s.want != silent && strings.Contains(s.rule, word) }) {

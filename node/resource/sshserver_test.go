@@ -6,7 +6,7 @@ import (
 	"testing"
 )
 
-func TestSSHRouteMustLeadToOneServer(t *testing.T) {
+func TestSSHRouteWithSeveralServersIsRefusedOrCausesWarning(t *testing.T) {
 	t.Parallel()
 	const (
 		key   = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIOMqqnkVzrm0SdG6UOoqKLsabgH5C9okWi0dh2l9GKJl"

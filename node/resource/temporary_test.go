@@ -32,7 +32,7 @@ func compileAndReview(yaml string) (c *resource.Configuration, warnings []string
 	return c, warnings, err
 }
 
-func TestOpensDescribesRightsOfTemporaryGroup(t *testing.T) {
+func TestOpensListsAccessGrantedByTemporaryGroup(t *testing.T) {
 	t.Parallel()
 	const (
 		root = "groups: [temporary/root]"
@@ -76,7 +76,7 @@ func TestOpensDescribesRightsOfTemporaryGroup(t *testing.T) {
 	}
 }
 
-func TestTemporaryGroupValidation(t *testing.T) {
+func TestInvalidTemporaryGroupIsRejected(t *testing.T) {
 	t.Parallel()
 	const approvers, permanent = "approvers: [okta/leads]", "could extend their own access"
 	for _, tc := range [][3]string{
@@ -114,7 +114,7 @@ func TestTemporaryGroupValidation(t *testing.T) {
 	}
 }
 
-func TestApplyWarnsAboutApproversWithoutMFA(t *testing.T) {
+func TestApplyWarnsIfApproversCannotSatisfyApproverMFA(t *testing.T) {
 	t.Parallel()
 	yaml := strings.Replace(temporaryYAML, "[okta/leads]", "[okta/leads, github/acme]", 1) +
 		"---\n{kind: IdentityProvider, name: github, preset: github, oidc: {client_id: c, client_secret: {secret: s}}}"
@@ -130,7 +130,7 @@ func TestApplyWarnsAboutApproversWithoutMFA(t *testing.T) {
 }
 
 // Release 0.2 allows an identity provider named "temporary", so such a configuration must stay valid.
-func TestAProviderNamedTemporaryStillWorks(t *testing.T) {
+func TestIdentityProviderNamedTemporaryRemainsValid(t *testing.T) {
 	t.Parallel()
 	documents := strings.Split(strings.ReplaceAll(temporaryYAML, "okta", "temporary"), "---")
 	if _, warnings, err := compileAndReview(documents[0] + "---" + documents[1] + "---" + documents[3]); err != nil || len(warnings) > 0 {

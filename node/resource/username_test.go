@@ -39,7 +39,7 @@ func withEmail(email string) identity.Identity {
 	return identity.Identity{Subject: "okta/1", Email: email}
 }
 
-func TestUsernameAt(t *testing.T) {
+func TestUsernameAtDerivesValidUsernameFromClaimOrEmail(t *testing.T) {
 	t.Parallel()
 	for _, tc := range []struct {
 		source    string
@@ -82,7 +82,7 @@ func TestUsernameAt(t *testing.T) {
 	}
 }
 
-func TestInvalidUsernameSettings(t *testing.T) {
+func TestInvalidUsernameSettingsAreRejected(t *testing.T) {
 	t.Parallel()
 	const both = "identity_providers: [okta, partner], "
 	ssh := func(claim string) string {
@@ -121,7 +121,7 @@ func TestInvalidUsernameSettings(t *testing.T) {
 	}
 }
 
-func TestSessionsCarryUsernameClaim(t *testing.T) {
+func TestAccountClaimsIncludeConfiguredUsernameClaim(t *testing.T) {
 	t.Parallel()
 	c, _ := compileText(t, usernameMesh(usernameFromClaim, sendsUsername))
 

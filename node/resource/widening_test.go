@@ -100,7 +100,7 @@ func TestWideningsReportChangesThatWidenAccess(t *testing.T) {
 	}
 }
 
-func TestMissingPoliciesReportsPolicyThatOpensAppliedRoute(t *testing.T) {
+func TestMissingPoliciesReportsOmittedPolicyThatAllowsAppliedRoute(t *testing.T) {
 	t.Parallel()
 	const other = "---\nkind: Route\nname: other\nhosts: [other.example.com]\nanswer: {status: 200}\n"
 	for cedar, named := range map[string]bool{

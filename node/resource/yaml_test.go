@@ -116,7 +116,7 @@ func TestByteOrderMarkInValueIsReported(t *testing.T) {
 	}
 }
 
-func TestBasesAcceptsBOMAndCRLF(t *testing.T) {
+func TestBasesParsesFileWithBOMAndCRLF(t *testing.T) {
 	t.Parallel()
 	data := []byte("\uFEFF" + resource.BasePrefix + strings.Repeat("ab", 32) + "\r\nkind: Zone\r\nname: z\r\n")
 	docs, err := resource.Parse("m.yaml", data)
@@ -129,7 +129,7 @@ func TestBasesAcceptsBOMAndCRLF(t *testing.T) {
 }
 
 // This test must not run in parallel, because it counts the allocations of the whole process.
-func TestParseAllocatesLinearly(t *testing.T) {
+func TestParseAllocationsGrowLinearlyWithInputSize(t *testing.T) {
 	tier.LongWithoutRace(t)
 
 	allocated := func(text string) (uint64, error) {

@@ -212,7 +212,7 @@ func TestPendingRotationFromNewerVersionIsLeftAlone(t *testing.T) {
 	})
 }
 
-func TestLaggingViewDoesNotCauseSecondSuccessor(t *testing.T) {
+func TestLaggingViewDoesNotCauseDuplicateRotation(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		mesh := newTestMesh(t)
 		first := mesh.current()
@@ -258,7 +258,7 @@ func TestKeyIsRotatedAgainAfterARestore(t *testing.T) {
 	})
 }
 
-func TestKeyIsRotatedAgainIfTheViewMissedTheLostRotation(t *testing.T) {
+func TestKeyIsRotatedAgainIfRestoreUndoesRotationUnseenByView(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		mesh := newTestMesh(t)
 		first, restored := mesh.current(), *mesh.committed

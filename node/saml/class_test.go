@@ -71,7 +71,7 @@ func TestACRComesOnlyFromSignedContextClass(t *testing.T) {
 	}
 }
 
-func TestNoAuthnContextIsErrNoSuchClass(t *testing.T) {
+func TestNoAuthnContextStatusReturnsErrNoSuchClass(t *testing.T) {
 	t.Parallel()
 	const status = "urn:oasis:names:tc:SAML:2.0:status:"
 	f := newForger(t)

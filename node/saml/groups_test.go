@@ -159,7 +159,7 @@ func TestGroupsAreUnknownWithTwoAssertions(t *testing.T) {
 	}
 }
 
-func TestClaimsMapMFAAndTrimIndentedValues(t *testing.T) {
+func TestClaimsMapMFAAttributeAndTrimWhitespaceFromValues(t *testing.T) {
 	t.Parallel()
 	// https://learn.microsoft.com/entra/identity-platform/single-sign-on-saml-protocol
 	const (

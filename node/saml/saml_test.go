@@ -368,7 +368,7 @@ func TestSignatureWrappingCannotChangeSubject(t *testing.T) {
 	}
 }
 
-func TestReadHandlesAmbiguousAndOversizedXML(t *testing.T) {
+func TestReadIgnoresCommentInNameIDAndRejectsDTDsAndOversizedXML(t *testing.T) {
 	t.Parallel()
 	f := newForger(t)
 	f.nameID = ana + "<!-- -->.evil.example"

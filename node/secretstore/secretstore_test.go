@@ -260,7 +260,7 @@ wait
 // that must be killed.
 const patience = 2 * time.Minute
 
-func TestConfigValidate(t *testing.T) {
+func TestValidateRequiresExactlyOneWellFormedSecretStore(t *testing.T) {
 	t.Parallel()
 	vault := secretstore.Vault{Address: "https://vault.example.com", Mount: "secret", Path: "iapmesh/edge"}
 	vault.Token.File = "/run/token"

@@ -59,7 +59,7 @@ func TestTokenAudienceDeterminesAcceptingHosts(t *testing.T) {
 	}
 }
 
-func TestOpenCallEndsWhenAudienceIsRemoved(t *testing.T) {
+func TestInFlightCallEndsWhenItsAudienceIsRemoved(t *testing.T) {
 	t.Parallel()
 	p := newPlatform(t, "key")
 	m := newMesh(t, jobServiceYAML(p, "sub: job, aud: shop"))
@@ -77,7 +77,7 @@ func TestOpenCallEndsWhenAudienceIsRemoved(t *testing.T) {
 	}
 }
 
-func TestCheckWarnsAboutQuestionableClaims(t *testing.T) {
+func TestCheckWarnsAboutOverlyBroadOrMismatchedTokenClaims(t *testing.T) {
 	t.Parallel()
 	p := newPlatform(t, "key")
 	for claims, want := range map[string]string{
@@ -94,7 +94,7 @@ func TestCheckWarnsAboutQuestionableClaims(t *testing.T) {
 }
 
 // A JWT-SVID needs neither kid nor iat (standards/JWT-SVID.md of github.com/spiffe/spiffe).
-func TestMinimalJWTSVID(t *testing.T) {
+func TestJWTSVIDWithoutIatIsAcceptedUnlessRecentlyRevoked(t *testing.T) {
 	t.Parallel()
 	p := newPlatform(t, "key")
 	bundle := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {

@@ -26,7 +26,7 @@ func deployServiceYAML(keys string) string {
 
 func encode(s string) string { return base64.RawURLEncoding.EncodeToString([]byte(s)) }
 
-func TestInvalidTokensAreRefusedOrLeftToApplication(t *testing.T) {
+func TestInvalidTokensAreRefusedOrClassifiedAsApplicationTokens(t *testing.T) {
 	t.Parallel()
 	p, other := newPlatform(t, "key"), newPlatform(t, "key")
 	m := newMesh(t, deployServiceYAML("keys: '"+p.keys()+"'"))

@@ -131,7 +131,7 @@ func TestKeysAreFetchedBeforeTheFirstToken(t *testing.T) {
 	}
 }
 
-func TestOpenCallEndsWhenServiceLosesAccess(t *testing.T) {
+func TestInFlightCallEndsWhenServiceLosesAccess(t *testing.T) {
 	t.Parallel()
 	p := newPlatform(t, "key")
 	yaml := strings.Replace(deployServiceYAML("keys: '"+p.keys()+"'"), "name: deploy", "name: deploy\ngroups: [ci]", 1)
@@ -208,7 +208,7 @@ func TestPlatformsWithSameIssuerAreDistinguishedByKey(t *testing.T) {
 	}
 }
 
-func TestTokenDoesNotFallBackToBroaderServiceWithoutKeys(t *testing.T) {
+func TestKeyFetchFailureDoesNotMatchTokenToBroaderService(t *testing.T) {
 	t.Parallel()
 	p := newPlatform(t, "key")
 	issuer := p.serve()

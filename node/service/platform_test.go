@@ -43,7 +43,7 @@ const kubernetes = `{"aud": ["https://shop.example.com"], "iss": "https://kubern
 "serviceaccount": {"name": "my-serviceaccount", "uid": "14ee3fa4-a7e2-420f-9f9a-dbc4507c3798"}},
 "sub": "system:serviceaccount:my-namespace:my-serviceaccount"}`
 
-func TestPlatformTokensMatchServiceClaims(t *testing.T) {
+func TestPlatformTokenIsAcceptedOnlyIfClaimsMatchService(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		claims, issuer string

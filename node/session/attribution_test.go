@@ -10,7 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-func TestRevokedTokenIsAttributedOnlyIfSignerIsTrusted(t *testing.T) {
+func TestRevokedTokenErrorNamesCallerOnlyIfSignerIsTrusted(t *testing.T) {
 	t.Parallel()
 	type step func(*mesh, *session.Session)
 	revoke := func(m *mesh, s *session.Session) { m.revoke(keyring.RevokeSession, s.ID, false) }

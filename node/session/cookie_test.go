@@ -110,7 +110,7 @@ func TestReadCookieIgnoresMalformedOrAmbiguousCookies(t *testing.T) {
 	}
 }
 
-func TestStripLeavesOtherCookiesAlone(t *testing.T) {
+func TestStripCookiesRemovesOnlyMeshCookies(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct{ in, want []string }{
 		"none":          {nil, nil},

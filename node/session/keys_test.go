@@ -189,7 +189,7 @@ func (r *rotationFixture) onDisk(t *testing.T) []string {
 
 // A new key is announced and then activated, while the old key only verifies and then retires. The node
 // must be able to sign at all times, and no old private key may remain on disk.
-func TestSessionKeyRotationLifecycle(t *testing.T) {
+func TestSessionKeyIsAnnouncedThenActivatedAndOldKeyDeleted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := startRotation(t)
 		defer func() { r.stop() }()

@@ -116,7 +116,7 @@ func TestRecheckCancelsRequestsThatLostAccess(t *testing.T) {
 }
 
 // A recheck with an older view must not cancel a request that a newer view allowed.
-func TestRecheckWithOlderViewKeepsNewerRequest(t *testing.T) {
+func TestRecheckWithOlderViewDoesNotCancelRequestAllowedByNewerView(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	old := m.view
@@ -136,7 +136,7 @@ func TestRecheckWithOlderViewKeepsNewerRequest(t *testing.T) {
 
 // A new view arrives during the re-evaluation that runs every minute, as when a membership is extended at
 // the last moment.
-func TestDenialFromReplacedViewIsReevaluated(t *testing.T) {
+func TestDenialIsReevaluatedIfViewChangesDuringPeriodicRecheck(t *testing.T) {
 	t.Parallel()
 	for name, want := range map[string]error{"the new view allows": nil, "it refuses, too": errDenied} {
 		t.Run(name, func(t *testing.T) {
@@ -287,7 +287,7 @@ func TestConcurrentRegisterNeverMissesRevocation(t *testing.T) {
 	}
 }
 
-func TestHoldsErrorTakesPrecedenceOverDecideError(t *testing.T) {
+func TestSessionValidityErrorTakesPrecedenceOverPolicyDenial(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := newMesh(t)
 		_, s, err := session.NewMinter(m.keys["eu"], time.Now).Mint(m.view,

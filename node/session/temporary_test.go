@@ -13,7 +13,7 @@ import (
 )
 
 // No new view arrives after the approval, as in a partitioned region, so only a timer can end the request.
-func TestRequestIsCanceledWhenMembershipEnds(t *testing.T) {
+func TestRequestIsCanceledWhenTemporaryMembershipExpires(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	m.apply(settingsYAML + routesYAML +

@@ -48,7 +48,7 @@ func TestVerifiedSessionEqualsMintedSession(t *testing.T) {
 
 // Each case changes the view after a valid token was minted. The token is verified both with its signature
 // in the cache and without.
-func TestVerifyUsesCurrentView(t *testing.T) {
+func TestVerifyAppliesViewChangesToCachedAndUncachedTokens(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		change func(m *mesh, s *session.Session)
@@ -198,7 +198,7 @@ func TestSessionIsValidOnlyOnMintingNodesRoutes(t *testing.T) {
 
 // When the minting node's provisioning key changes, the cache returns a new Session. The old Session is not
 // modified, because callers may still hold it.
-func TestCachedSessionFollowsMintingNodesLineage(t *testing.T) {
+func TestCachedSessionIsReplacedWhenMintersProvisioningKeyChanges(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	token, _ := m.signIn("eu")
@@ -326,7 +326,7 @@ func TestUnknownKeyFromOldRevisionIsUnauthenticated(t *testing.T) {
 }
 
 // Evicting entries from a full cache must not change any result.
-func TestVerifyWorksWhenCacheIsFull(t *testing.T) {
+func TestCacheEvictionDoesNotChangeVerifyResults(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	registry := prometheus.NewPedanticRegistry()
@@ -359,7 +359,7 @@ func TestVerifyWorksWhenCacheIsFull(t *testing.T) {
 }
 
 // Goroutines alternate between two views, and each call must get the result for the view that it passed.
-func TestVerifyWhileViewsChange(t *testing.T) {
+func TestConcurrentVerifyCallsEachUseTheirOwnView(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	token, s := m.signIn("eu")

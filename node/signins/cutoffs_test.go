@@ -43,7 +43,7 @@ func TestSweepWritesMissingCutoffForSignedOutSession(t *testing.T) {
 	})
 }
 
-func TestNoReauthenticationIfThePreviousLeaderMayHaveUsedTheToken(t *testing.T) {
+func TestNoReauthenticationIfOldLeaderMayHaveUsedRefreshToken(t *testing.T) {
 	t.Parallel()
 	for electedAfter, want := range map[time.Duration]bool{time.Minute: true, untilRecheck: false} {
 		synctest.Test(t, func(t *testing.T) {

@@ -133,7 +133,7 @@ func TestNewLeaderLoadsSignInsOnceForConcurrentCalls(t *testing.T) {
 	})
 }
 
-func TestProviderSessionsOfOtherBrowsersAreRecognized(t *testing.T) {
+func TestBelongElsewhereDetectsProviderSessionsOfOtherBrowsers(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)

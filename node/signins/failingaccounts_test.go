@@ -88,7 +88,7 @@ func (o *accountFixture) wantNoWarning() {
 	}
 }
 
-func TestOneFailingAccountIsNamed(t *testing.T) {
+func TestWarningNamesSingleAccountWhoseProviderChecksFail(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		const command = "iapmesh revoke user okta/leaver --block"
@@ -181,7 +181,7 @@ func TestFailuresOfSeveralAccountsWarnAboutTheProvider(t *testing.T) {
 	}
 }
 
-func TestErrorsThatAffectAllUsersSuggestNoBlock(t *testing.T) {
+func TestProviderWideErrorsDoNotSuggestBlockingUser(t *testing.T) {
 	t.Parallel()
 	for _, failure := range []error{signins.ErrNoAnswer, wrongSecret{}} {
 		synctest.Test(t, func(t *testing.T) {

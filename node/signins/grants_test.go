@@ -81,7 +81,7 @@ func (c grantFixture) wantGrantRefused(what, token string, want fault.Kind) {
 	}
 }
 
-func TestRefreshTokensRotate(t *testing.T) {
+func TestRefreshTokensRotateAndReuseRevokesGrant(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := newGrantFixture(t)
@@ -104,7 +104,7 @@ func TestRefreshTokensRotate(t *testing.T) {
 	})
 }
 
-func TestGrantsRotateDuringProviderChecks(t *testing.T) {
+func TestOAuthGrantRefreshSucceedsDuringConcurrentProviderChecks(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := newGrantFixture(t)
@@ -174,7 +174,7 @@ func TestSignInIsLimitedTo32Grants(t *testing.T) {
 	})
 }
 
-func TestGrantsEndWithTheSignIn(t *testing.T) {
+func TestOAuthGrantsAreDeletedWhenSignInEnds(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := newGrantFixture(t)
@@ -262,7 +262,7 @@ func FuzzReadGrant(f *testing.F) {
 	})
 }
 
-func TestRenewOpenRenewsOnlyOpenCallsUntilSignOut(t *testing.T) {
+func TestRenewOpenRenewsOnlyInFlightCallsAndFailsAfterSignOut(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := newGrantFixture(t)
@@ -281,7 +281,7 @@ func TestRenewOpenRenewsOnlyOpenCallsUntilSignOut(t *testing.T) {
 	})
 }
 
-func TestConsentWithoutRefreshTokenEndsAtRecheck(t *testing.T) {
+func TestConsentWithoutRefreshTokenExpiresAfterRecheckInterval(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := newGrantFixture(t)

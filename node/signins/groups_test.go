@@ -14,7 +14,7 @@ import (
 
 // Without the group format, explain cannot reproduce a denial caused by a misnamed group that was added
 // after the sign-in.
-func TestGroupsRecordHasTheGroupFormat(t *testing.T) {
+func TestGroupsAuditRecordKeepsOnlyFormatOfGroupsAmong(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)

@@ -58,7 +58,7 @@ func TestOldestSessionIsFoundBeyondTheFirstPage(t *testing.T) {
 	})
 }
 
-func TestSessionPagesSurviveChangesAndElections(t *testing.T) {
+func TestSessionPaginationSurvivesChangesAndElections(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)
@@ -116,7 +116,7 @@ func sessionIDs(resp *iapmeshv1.ListSessionsResponse) (ids []string) {
 	return ids
 }
 
-func TestListingAllSessionsTakesLinearWork(t *testing.T) {
+func TestPagingThroughAllSessionsScalesLinearly(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		const sessions = 200

@@ -10,7 +10,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestSignInRecordsAreFrozenAfterExport(t *testing.T) {
+func TestSignInRecordsAreReadOnlyAfterMigrationExport(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)

@@ -96,7 +96,7 @@ func TestSignInsWithoutGroupsCauseWarning(t *testing.T) {
 	}
 }
 
-func TestNoGroupsWarningNamesTheCauseAfterAnElection(t *testing.T) {
+func TestMissingGroupsWarningNamesCauseAfterLeaderElection(t *testing.T) {
 	t.Parallel()
 	for cause, want := range map[string]string{
 		identity.GroupsNeedScope: "add groups to oidc.scopes", identity.GroupsTooMany: "too many groups",

@@ -32,7 +32,7 @@ func (c *cluster) outcomeOf(u renewalCookie, timeout time.Duration) string {
 	return "checked"
 }
 
-func TestOverdueSignInIsUncheckedOnlyIfProviderFails(t *testing.T) {
+func TestOverdueSignInIsRenewedWithoutCheckOnlyIfProviderFails(t *testing.T) {
 	t.Parallel()
 	shutDown := func(c *cluster) {
 		ctx, cancel := context.WithCancel(c.t.Context())

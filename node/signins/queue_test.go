@@ -72,7 +72,7 @@ func (c *cluster) warnsOf(text string) bool {
 	return len(warnings) == 1 && strings.Contains(warnings[0].Text, text)
 }
 
-func TestSlowProviderEndsNoSession(t *testing.T) {
+func TestSlowProviderDoesNotEndSessions(t *testing.T) {
 	t.Parallel()
 	for takes, delayed := range map[time.Duration]bool{time.Second: false, 40 * time.Second: true} {
 		synctest.Test(t, func(t *testing.T) {
@@ -96,7 +96,7 @@ func TestSlowProviderEndsNoSession(t *testing.T) {
 	}
 }
 
-func TestRenewalIsAnsweredBeforeItsDeadline(t *testing.T) {
+func TestRenewalReturnsBeforeDeadlineWhenProviderIsSlow(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)
@@ -140,7 +140,7 @@ func TestRenewalsDoNotPileUpAtSaturatedProvider(t *testing.T) {
 	})
 }
 
-func TestRateLimitPausesChecksAndOldestResumesFirst(t *testing.T) {
+func TestProviderRateLimitPausesChecksWhichResumeOldestFirst(t *testing.T) {
 	t.Parallel()
 	for header, pause := range map[time.Duration]time.Duration{
 		0: 10 * time.Second, 2 * time.Minute: 2 * time.Minute, 24 * time.Hour: 10 * time.Minute,
@@ -336,7 +336,7 @@ func TestRotatedRefreshTokenSurvivesLeaderFailures(t *testing.T) {
 	}
 }
 
-func TestLateAnswerDoesNotRestoreEndedSignIn(t *testing.T) {
+func TestLateProviderResponseDoesNotRestoreEndedSignIn(t *testing.T) {
 	t.Parallel()
 	for _, stepDown := range []bool{false, true} {
 		synctest.Test(t, func(t *testing.T) {
@@ -361,7 +361,7 @@ func TestLateAnswerDoesNotRestoreEndedSignIn(t *testing.T) {
 	}
 }
 
-func TestLostAnswerIsNotBlamedOnAccount(t *testing.T) {
+func TestLostRefreshResponseIsNotRecordedAsEndedByProvider(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)

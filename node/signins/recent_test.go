@@ -18,7 +18,7 @@ func (c *cluster) mustSweep() {
 	}
 }
 
-func TestProviderReportRevokesIdleUser(t *testing.T) {
+func TestProviderDeactivationRevokesUserWithoutActiveSession(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c, ctx := newCluster(t), t.Context()

@@ -102,7 +102,7 @@ func (scenarios dexScenarios) run(t *testing.T) {
 	}
 }
 
-func TestSharedTokenKeepsOtherSignInsAlive(t *testing.T) {
+func TestSharedRefreshTokenKeepsUsersOtherSignInsValid(t *testing.T) {
 	t.Parallel()
 	dexScenarios{
 		"concurrent rechecks under changing leaders": func(c dexCluster, laptop *iapmeshv1.SignIn) {
@@ -194,7 +194,7 @@ func TestSharedTokenKeepsOtherSignInsAlive(t *testing.T) {
 	}.run(t)
 }
 
-func TestSharedTokenDoesNotExtendOtherSignIns(t *testing.T) {
+func TestSharedRefreshTokenDoesNotReviveOrUpgradeOtherSignIns(t *testing.T) {
 	t.Parallel()
 	dexScenarios{
 		"a refusal ends all sign-ins for good": func(c dexCluster, laptop *iapmeshv1.SignIn) {

@@ -503,7 +503,7 @@ func TestEndingSessionRevokesRefreshTokenAtProvider(t *testing.T) {
 	}
 }
 
-func TestNewLeaderDoesNotEndALongIdleSignIn(t *testing.T) {
+func TestNewLeaderRenewsLongIdleSignInAfterProviderCheck(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)

@@ -15,7 +15,7 @@ import (
 
 // Allocations drive the CPU time that a leader with many users needs before it serves. The test is not
 // parallel, because allocations are counted for the whole process.
-func TestNewLeaderAllocatesLittlePerUser(t *testing.T) {
+func TestNewLeaderStartupStaysWithinPerUserAllocationBudget(t *testing.T) {
 	const users = 500
 	c, now := newCluster(t), state.Stamp(time.Now())
 	for i := range users {
@@ -52,7 +52,7 @@ func TestNewLeaderAllocatesLittlePerUser(t *testing.T) {
 	}
 }
 
-func TestDeactivationWaitsForTheIndex(t *testing.T) {
+func TestEndSessionsWaitsUntilUserIndexIsLoaded(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)

@@ -87,7 +87,7 @@ func TestSignInDeliveredAfterLogoutIsRevoked(t *testing.T) {
 	}
 }
 
-func TestAnonymousLogoutsLeaveFewTombstones(t *testing.T) {
+func TestTombstonesFromAnonymousLogoutsAreLimitedTo100(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)
@@ -102,7 +102,7 @@ func TestAnonymousLogoutsLeaveFewTombstones(t *testing.T) {
 	})
 }
 
-func TestRetriedSignOutRevokesOtherAccounts(t *testing.T) {
+func TestRetriedSignOutRevokesOtherAccountsOfSameBrowser(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)
@@ -124,7 +124,7 @@ func TestRetriedSignOutRevokesOtherAccounts(t *testing.T) {
 	})
 }
 
-func TestTombstonesMoveToAnotherEngine(t *testing.T) {
+func TestTombstonesSurviveStoreEngineMigration(t *testing.T) {
 	t.Parallel()
 	from, to := newCluster(t), newCluster(t)
 	late := from.pendingSignIn("ana", "")

@@ -108,7 +108,7 @@ func TestGroupsAreAuditedAtSignInAndOnChange(t *testing.T) {
 	})
 }
 
-func TestLastSignInRecordsEndingByProvider(t *testing.T) {
+func TestLastSignInRecordsWhenProviderEndedIt(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)

@@ -8,7 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-func TestAdoptedRevocationsApplyUntilTheStoreCatchesUp(t *testing.T) {
+func TestRevocationsFromNewerViewApplyUntilLocalStoreCatchesUp(t *testing.T) {
 	t.Parallel()
 	behind, ahead := newTestSource(t), newTestSource(t)
 	proxy, younger := node(1, "eu"), node(2, "eu")

@@ -8,7 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-func TestOnlyAfterAnswerUsesItsFeature(t *testing.T) {
+func TestAfterAnswerFeatureIsRequiredOnlyByAfterAnswerAuditMode(t *testing.T) {
 	t.Parallel()
 	const route = "kind: Route\nname: a\nhosts: [a.example.com]\nupstreams: [{url: 'http://10.0.0.1'}]\n"
 	for audit, want := range map[string]bool{
@@ -25,7 +25,7 @@ func TestOnlyAfterAnswerUsesItsFeature(t *testing.T) {
 	}
 }
 
-func TestOnlyPassiveHealthUsesItsFeature(t *testing.T) {
+func TestPassiveHealthFeatureIsRequiredOnlyByPassiveHealthSetting(t *testing.T) {
 	t.Parallel()
 	const route = "kind: Route\nname: a\nhosts: [a.example.com]\nupstreams: [{url: 'tcp://a:22'}]\nhealth: "
 	for health, want := range map[string]bool{"passive": true, "tcp": false} {

@@ -63,7 +63,7 @@ func TestUnknownStateFromNewerReleaseIsNotAcknowledged(t *testing.T) {
 	}
 }
 
-func TestNewerStateFormatStopsSource(t *testing.T) {
+func TestSourceStopsWithErrorOnNewerStateFormat(t *testing.T) {
 	t.Parallel()
 	changes := make(scriptedStore, 1)
 	entries := []store.Entry{entryOf(t, state.PathFormat, &iapmeshv1.StateFormat{Version: feature.Format + 1}),

@@ -31,7 +31,7 @@ func trimmedNode(t *testing.T, n *iapmeshv1.Node) *iapmeshv1.Node {
 	return sent
 }
 
-func TestFollowersGetTheFeaturesThatTheyRead(t *testing.T) {
+func TestForFollowersKeepsOnlyFeatureNamesThatFollowersNeed(t *testing.T) {
 	t.Parallel()
 	released := feature.All().Of("0.6")
 	tests := map[string]struct{ stored, want []string }{
@@ -54,7 +54,7 @@ func TestFollowersGetTheFeaturesThatTheyRead(t *testing.T) {
 	}
 }
 
-func TestFollowersGetNodesWithoutJoinDetails(t *testing.T) {
+func TestForFollowersStripsJoinDetailsFromNodeRecords(t *testing.T) {
 	t.Parallel()
 	want := &iapmeshv1.Node{Id: "n-1", PublicKey: []byte("node"), SealingPublicKey: []byte("sealing"),
 		BoundKey: "k-1", State: iapmeshv1.NodeState_NODE_STATE_REVOKED, Reason: "stolen", Private: true}
@@ -68,7 +68,7 @@ func TestFollowersGetNodesWithoutJoinDetails(t *testing.T) {
 	}
 }
 
-func TestFollowersGetSessionKeysWithoutHolderDetails(t *testing.T) {
+func TestForFollowersStripsHolderDetailsFromSessionKeys(t *testing.T) {
 	t.Parallel()
 	kinds := []keyring.SigningKind{keyring.SigningSession, keyring.SigningAssertion, keyring.SigningSSH}
 	for _, kind := range kinds {
@@ -86,7 +86,7 @@ func TestFollowersGetSessionKeysWithoutHolderDetails(t *testing.T) {
 	}
 }
 
-func TestFollowersGetDamagedNodesUnchanged(t *testing.T) {
+func TestForFollowersLeavesCorruptNodeRecordsUnchanged(t *testing.T) {
 	t.Parallel()
 	stored, err := proto.Marshal(&iapmeshv1.Node{Id: "n-1", JoinId: "0123", Features: []string{"mcp", "ssh"}})
 	must.Do(t, err)

@@ -55,7 +55,7 @@ func TestViewAgeCountsFromTimeOfFreshnessQuery(t *testing.T) {
 }
 
 // Even if the view lags by more answers than Freshness remembers, its age must become known.
-func TestAgeOfPermanentlyLaggingViewIsKnown(t *testing.T) {
+func TestViewAgeIsKnownEvenIfViewAlwaysLags(t *testing.T) {
 	t.Parallel()
 	source, c := newTestSource(t), &clock{noon}
 	f := state.NewFreshness(source.source, c.now)
@@ -140,7 +140,7 @@ func TestInvalidSavedAgeIsIgnored(t *testing.T) {
 	}
 }
 
-func TestViewAgesWhileMachineIsSuspended(t *testing.T) {
+func TestViewAgeIncludesTimeWhileMachineIsSuspended(t *testing.T) {
 	t.Parallel()
 	source, c := newTestSource(t), clocktest.New()
 	source.send(true, state.PutMesh(mesh))

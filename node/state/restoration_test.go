@@ -25,7 +25,7 @@ func TestRestorationRoundTripsThroughProtobuf(t *testing.T) {
 
 // A restoration record that cannot be understood keeps the mesh closed. Only an operator's confirmation
 // opens it.
-func TestMeshStaysClosedUntilRestoreIsConfirmed(t *testing.T) {
+func TestMeshRefusesAccessUntilRestoreIsConfirmed(t *testing.T) {
 	t.Parallel()
 	source := newTestSource(t)
 	v := source.send(true, state.PutMesh(mesh))
@@ -51,7 +51,7 @@ func TestMeshStaysClosedUntilRestoreIsConfirmed(t *testing.T) {
 
 // Once a restore has been proved to a node, its views from before the restore stay closed until it follows
 // the restored state.
-func TestAnnouncedRestoreClosesOlderViews(t *testing.T) {
+func TestAnnouncedRestoreMakesPreRestoreViewsRefuseAccess(t *testing.T) {
 	t.Parallel()
 	shown := 0
 	source := newTestSource(t, func(*state.View) { shown++ })

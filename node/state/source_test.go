@@ -209,7 +209,7 @@ func TestDamagedRecordsFailClosed(t *testing.T) {
 }
 
 // A revocation applies to the subject in its store key, regardless of the record's content.
-func TestRevocationAppliesToSubjectInItsKey(t *testing.T) {
+func TestRevocationAppliesToSubjectNamedInStoreKey(t *testing.T) {
 	t.Parallel()
 	source := newTestSource(t)
 	e := state.PutRevocation(&keyring.Revocation{Kind: keyring.RevokeSession, Value: "other"})

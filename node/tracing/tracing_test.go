@@ -41,7 +41,7 @@ func forwardedHeaders(t *tracing.Tracer, caller tracing.Caller, h http.Header) h
 	return out
 }
 
-func TestTraceContextIsHonoredByCallerTrustLevel(t *testing.T) {
+func TestIncomingTraceContextIsHonoredAccordingToCallerTrust(t *testing.T) {
 	t.Parallel()
 	long := "a=" + strings.Repeat("x", 254) + "\nb=" + strings.Repeat("x", 253) // 512 bytes with the comma
 
@@ -76,7 +76,7 @@ func TestTraceContextIsHonoredByCallerTrustLevel(t *testing.T) {
 	}
 }
 
-func TestCallersCannotForceSamplingWithoutLimit(t *testing.T) {
+func TestCallerRequestedSamplingIsRateLimited(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		count := func(tracer *tracing.Tracer, caller tracing.Caller, parent string) (n int) {

@@ -47,7 +47,7 @@ func certificate(t *testing.T, issuer *tls.Certificate, change func(*x509.Certif
 	return out
 }
 
-func TestCertificateWithoutHostNameMustItselfBeInCA(t *testing.T) {
+func TestCertificateWithoutHostNameIsAcceptedOnlyIfInCABundle(t *testing.T) {
 	t.Parallel()
 	plain := func(*x509.Certificate) {}
 	named := func(c *x509.Certificate) { c.IPAddresses = []net.IP{net.IPv4(127, 0, 0, 1)} }
@@ -89,7 +89,7 @@ func TestCertificateWithoutHostNameMustItselfBeInCA(t *testing.T) {
 	}
 }
 
-func TestVerifyCASkipsOnlyTheHostName(t *testing.T) {
+func TestVerifyCAModeSkipsOnlyHostNameVerification(t *testing.T) {
 	t.Parallel()
 	nameless := func(*x509.Certificate) {}
 	otherHost := func(c *x509.Certificate) { c.DNSNames = []string{"a.example"} }

@@ -22,7 +22,7 @@ func (c watchedContext) Done() <-chan struct{} {
 
 // A connection starts to watch a request's context only after a few milliseconds. These responses stall
 // until it does.
-func TestStalledResponseHonorsRequestContext(t *testing.T) {
+func TestStalledResponseIsAbortedWhenRequestContextEnds(t *testing.T) {
 	overEachWire(t, testStalledResponseHonorsRequestContext)
 }
 

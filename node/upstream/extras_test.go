@@ -72,7 +72,7 @@ func (f *fleet) openTunnel(g *upstream.Group) (by string, took time.Duration) {
 	return u.Name, time.Since(began)
 }
 
-func TestExtraConnectionsToAProxy(t *testing.T) {
+func TestSpareTunnelConnectionsToProxyFailOverAndRetireWithRelay(t *testing.T) {
 	t.Parallel()
 	inBubble(t, "a tunnel to an older proxy that has vanished fails over", func(t *testing.T, f *fleet) {
 		newEagerFleet(f, 100)

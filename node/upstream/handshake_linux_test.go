@@ -13,7 +13,7 @@ import (
 )
 
 // MySQL blocks a host after 100 connections without a login, and sshd penalizes it.
-func TestServerDoesNotSeeProbeConnections(t *testing.T) {
+func TestHalfOpenProbesAreNotVisibleToServer(t *testing.T) {
 	t.Parallel()
 	if _, err := os.Stat("/proc/sys/net/ipv4/tcp_synack_retries"); err != nil {
 		t.Skip("this sandbox has its own network stack")
@@ -40,7 +40,7 @@ func TestServerDoesNotSeeProbeConnections(t *testing.T) {
 	})
 }
 
-func TestServerDoesNotSeeConnectionsOfOtherChecks(t *testing.T) {
+func TestHealthDoctorAndIPFamilyChecksAreNotVisibleToServer(t *testing.T) {
 	t.Parallel()
 	if _, err := os.Stat("/proc/sys/net/ipv4/tcp_synack_retries"); err != nil {
 		t.Skip("this sandbox has its own network stack")
@@ -86,7 +86,7 @@ func TestServerDoesNotSeeConnectionsOfOtherChecks(t *testing.T) {
 	}
 }
 
-func TestDatabaseIsNotCheckedIfItWouldSeeTheCheck(t *testing.T) {
+func TestDatabaseHealthCheckIsSkippedWithoutHalfOpenProbes(t *testing.T) {
 	t.Parallel()
 	url, _ := closedPort(t)
 	m := member(strings.Replace(url, "http:", "mysql:", 1), "")
@@ -103,7 +103,7 @@ func TestDatabaseIsNotCheckedIfItWouldSeeTheCheck(t *testing.T) {
 	}
 }
 
-func TestEachAddressRecoversWithoutHalfOpenChecks(t *testing.T) {
+func TestFailedAddressRecoversEvenIfHalfOpenProbesAreUnavailable(t *testing.T) {
 	t.Parallel()
 	addresses := []string{"127.0.0.1", "127.0.0.2"}
 	port, servers := instances(t, "http", addresses...)

@@ -58,7 +58,7 @@ func sortedHeadLines(head string) []string {
 	return lines
 }
 
-func TestAppendHeadWritesTypicalRequest(t *testing.T) {
+func TestAppendHeadSerializesRequestLineAndHeaders(t *testing.T) {
 	t.Parallel()
 	r := &http.Request{Method: http.MethodGet, URL: &url.URL{Host: "app:80", Opaque: "/a%2Fb", RawQuery: "q=1"},
 		Header: http.Header{"User-Agent": nil, "Accept": {"*/*"}}}

@@ -50,7 +50,7 @@ func awaitTrouble(t *testing.T, u *upstream.Upstream, want string) {
 	})
 }
 
-func TestOutageWarnsWithoutEjecting(t *testing.T) {
+func TestUpstreamReturning5xxCausesWarningButIsNotEjected(t *testing.T) {
 	t.Parallel()
 	for head, want := range map[int]string{502: "502 Bad Gateway", 503: "503", 504: "504", 0: "EOF"} {
 		var app statusApp
@@ -73,7 +73,7 @@ func TestOutageWarnsWithoutEjecting(t *testing.T) {
 	}
 }
 
-func TestAbandonedRequestTriggersACheck(t *testing.T) {
+func TestCanceledRequestTriggersHealthCheck(t *testing.T) {
 	t.Parallel()
 	user, giveUp := context.WithCancel(t.Context())
 	s := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -112,7 +112,7 @@ func TestSuccessfulUserRequestClearsWarning(t *testing.T) {
 	}
 }
 
-func TestFailingPathTriggersOnlyOneCheck(t *testing.T) {
+func TestFailedUserRequestTriggersOnlyOneHealthCheck(t *testing.T) {
 	t.Parallel()
 	for _, status := range []int{http.StatusServiceUnavailable, http.StatusBadRequest} {
 		var app statusApp
@@ -164,7 +164,7 @@ func TestErrorReportsPortThatExpectsTLS(t *testing.T) {
 	}
 }
 
-func TestPassiveUpstreamMayTurnOffBeforeItsCheck(t *testing.T) {
+func TestPassiveUpstreamThatStopsBeforeHealthCheckRaisesNoWarning(t *testing.T) {
 	t.Parallel()
 	url, _ := closedPort(t)
 	m := member(url, "")

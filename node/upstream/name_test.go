@@ -74,7 +74,7 @@ func instances(t *testing.T, kind string, addresses ...string) (port string, all
 
 // A name's addresses may change at any time. Steady traffic must not keep requests on the old addresses,
 // and every current address must get requests, also over HTTP/2.
-func TestRequestsAreSpreadOverCurrentAddressesOfName(t *testing.T) {
+func TestRequestsAreSpreadOverCurrentDNSAddressesOfUpstream(t *testing.T) {
 	t.Parallel()
 	for _, kind := range []string{"http", "https", "h2c"} {
 		t.Run(kind, func(t *testing.T) {
@@ -149,7 +149,7 @@ func TestUnreachableIPv6AddressOfNameIsSkipped(t *testing.T) {
 }
 
 // An unused name is not resolved. A name that does not exist fails like an upstream that is down.
-func TestNamesAreLookedUpOnlyForRequests(t *testing.T) {
+func TestUpstreamNameIsResolvedOnlyWhenRequestNeedsIt(t *testing.T) {
 	t.Parallel()
 	dns, pool := startDNS(t)
 	g := pool.Group("", []upstream.Member{member("http://app.example.com", "")})
@@ -166,7 +166,7 @@ func TestNamesAreLookedUpOnlyForRequests(t *testing.T) {
 }
 
 // Given the ID of one address of a name, another node finds the same address.
-func TestNodesAgreeOnTheIDOfAnAddress(t *testing.T) {
+func TestUpstreamAddressIDResolvesToSameAddressOnOtherNodes(t *testing.T) {
 	t.Parallel()
 	dns, one := startDNS(t)
 	dns.Set("127.0.0.1", "127.0.0.2", "127.0.0.3")
@@ -199,7 +199,7 @@ func TestNodesAgreeOnTheIDOfAnAddress(t *testing.T) {
 	}
 }
 
-func TestFollowPicksSameNewAddressOfSameName(t *testing.T) {
+func TestFollowPicksSameReplacementAddressOnEveryNode(t *testing.T) {
 	t.Parallel()
 	dns, pool := startDNS(t)
 	dns.Set("127.0.0.1")

@@ -21,7 +21,7 @@ var outages = map[string]dnsmessage.Header{
 	"NXDOMAIN without recursion": {RCode: dnsmessage.RCodeNameError},
 }
 
-func TestRunningApplicationSurvivesResolverOutage(t *testing.T) {
+func TestRunningApplicationStaysReachableDuringDNSOutage(t *testing.T) {
 	t.Parallel()
 	for outage, header := range outages {
 		for _, host := range []string{"app.", "app.test."} {
@@ -34,7 +34,7 @@ func TestRunningApplicationSurvivesResolverOutage(t *testing.T) {
 	}
 }
 
-func TestNegativeAnswersDropAddresses(t *testing.T) {
+func TestNegativeDNSAnswersDropCachedAddresses(t *testing.T) {
 	t.Parallel()
 	for answer, header := range map[string]dnsmessage.Header{
 		"a recursive empty answer":      {RecursionAvailable: true},
@@ -49,7 +49,7 @@ func TestNegativeAnswersDropAddresses(t *testing.T) {
 	}
 }
 
-func TestOutageDropsOnlyStoppedSingleLabelNameWithServFail(t *testing.T) {
+func TestDNSOutageDropsStoppedUpstreamOnlyOnServFailForSingleLabelName(t *testing.T) {
 	t.Parallel()
 	for outage, header := range outages {
 		for _, host := range []string{"app.", "app.test."} {
@@ -116,7 +116,7 @@ func TestAddressOfStoppedContainerIsNotReused(t *testing.T) {
 	}
 }
 
-func TestShortRestartsDuringServFailKeepAddress(t *testing.T) {
+func TestAddressIsKeptAcrossShortAppRestartsDuringServFail(t *testing.T) {
 	t.Parallel()
 	app := startNamedApp(t, upstream.Config{URL: "http://app"})
 	app.dns.Fail()
@@ -148,7 +148,7 @@ func TestSuccessfulLookupClearsOldConnectionFailure(t *testing.T) {
 	app.wantReached("during the next outage", true)
 }
 
-func TestServFailDropsOnlyStoppedReplica(t *testing.T) {
+func TestServFailDropsOnlyAddressOfStoppedReplica(t *testing.T) {
 	t.Parallel()
 	app := startNamedApp(t, upstream.Config{URL: "http://app"})
 	replica := &namedApp{t: t, ip: privateLoopback(), port: app.port}

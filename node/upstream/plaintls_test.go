@@ -289,7 +289,7 @@ func TestSessionTicketsAndKeyUpdatesKeepTheConnection(t *testing.T) {
 }
 
 // A write that outlasts the connection's short deadline must not break TLS.
-func TestSlowlyReadRequestArrivesWhole(t *testing.T) {
+func TestRequestArrivesIntactWhenTLSUpstreamReadsSlowly(t *testing.T) {
 	overEachWire(t, func(t *testing.T, w wire) {
 		const size = 16 << 20 // more than the sockets buffer
 		url, _ := w.accept(t, func(c net.Conn) {
@@ -314,7 +314,7 @@ func TestSlowlyReadRequestArrivesWhole(t *testing.T) {
 	})
 }
 
-func TestApplicationThatChoosesHTTP2NeedsOneConnection(t *testing.T) {
+func TestUpstreamNegotiatingHTTP2IsDialedOnlyOnce(t *testing.T) {
 	t.Parallel()
 	var connections atomic.Int32
 	s := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -384,7 +384,7 @@ func TestRequestWithIdempotencyKeyIsRetriedOverTLS(t *testing.T) {
 	}
 }
 
-func TestIdleConnectionAnswersCloseNotify(t *testing.T) {
+func TestIdleConnectionIsClosedOnTLSCloseNotify(t *testing.T) {
 	t.Parallel()
 	w := newWire(tls.VersionTLS13)
 	shutDown, answered := make(chan struct{}), make(chan error, 1)

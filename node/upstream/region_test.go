@@ -225,7 +225,7 @@ func inBubble(t *testing.T, name string, test func(t *testing.T, f *fleet)) {
 	})
 }
 
-func TestNoRequestWaitsForVanishedProxies(t *testing.T) {
+func TestRequestsAreNotDelayedByUnreachableProxies(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		vanished       int
@@ -298,7 +298,7 @@ func TestBurstOfRequestsToOneProxyIsServed(t *testing.T) {
 	}
 }
 
-func TestProxySelectionAndFailover(t *testing.T) {
+func TestFailedProxyIsSkippedUntilProbeSucceedsOrNoOtherWorks(t *testing.T) {
 	t.Parallel()
 	inBubble(t, "only a probe brings a failed one back", func(t *testing.T, f *fleet) {
 		both := proxies("p", 2, false)
@@ -386,7 +386,7 @@ func TestProxySelectionAndFailover(t *testing.T) {
 	})
 }
 
-func TestRoutesFollowTheProxiesOfARegion(t *testing.T) {
+func TestRouteUpstreamsAreUpdatedWhenRegionsProxiesChange(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := newFleet(t)

@@ -11,7 +11,7 @@ import (
 )
 
 // Go reads search domains only from /etc/resolv.conf, so this test runs in a child process with its own root.
-func TestOutageOfSearchDomainKeepsAddresses(t *testing.T) {
+func TestDNSOutageOfSearchDomainKeepsCachedAddresses(t *testing.T) {
 	t.Parallel()
 	if testing.CoverMode() != "" {
 		t.Skip("the child process could not write its coverage data")

@@ -26,7 +26,7 @@ func caOf(s *httptest.Server) string {
 	return string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: s.Certificate().Raw}))
 }
 
-func TestUnixH2CAndTLSUpstreams(t *testing.T) {
+func TestRequestsReachUnixSocketH2CAndTLSUpstreams(t *testing.T) {
 	t.Parallel()
 	socket := filepath.Join(t.TempDir(), "app.sock")
 	l, err := (&net.ListenConfig{}).Listen(t.Context(), "unix", socket)

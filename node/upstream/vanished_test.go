@@ -113,7 +113,7 @@ func (app *namedApp) wantReached(when string, want bool) {
 	}
 }
 
-func TestVanishedNameLosesItsAddresses(t *testing.T) {
+func TestCachedAddressesAreDroppedWhenDNSNameNoLongerExists(t *testing.T) {
 	t.Parallel()
 	for name, c := range map[string]upstream.Config{
 		"HTTP/1.1":             {URL: "http://app.test."},
@@ -159,7 +159,7 @@ func TestVanishedNameLosesItsAddresses(t *testing.T) {
 	}
 }
 
-func TestAddressesStayUnlessNameIsMissingContinuously(t *testing.T) {
+func TestAddressesAreKeptUnlessDNSNameStaysMissing(t *testing.T) {
 	t.Parallel()
 	for name, interrupt := range map[string]func(*namedApp){
 		"resolver outage": func(app *namedApp) { app.dns.Fail() },

@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/userclient"
 )
 
-func TestRefusedSignInStopsWaiting(t *testing.T) {
+func TestListenForCodeReturnsDeniedWhenSignInIsRefused(t *testing.T) {
 	t.Parallel()
 
 	_, err := userclient.ListenForCode(t.Context(), func(query url.Values) {

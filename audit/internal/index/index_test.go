@@ -71,7 +71,7 @@ func scanRows(idx index.Index, part int, r index.Range) (all map[string][]uint32
 	return all, errors.Join(err, scanErr)
 }
 
-func TestBuilderFileAndMergedFileReturnSameRows(t *testing.T) {
+func TestInMemoryOnDiskAndMergedIndexesReturnSameRows(t *testing.T) {
 	t.Parallel()
 	rng := rand.New(rand.NewPCG(1, 2))
 	var files []*index.Reader
@@ -110,7 +110,7 @@ func TestBuilderFileAndMergedFileReturnSameRows(t *testing.T) {
 	}
 }
 
-func TestCountAmong(t *testing.T) {
+func TestCountAmongCountsOnlyRowsInGivenSet(t *testing.T) {
 	t.Parallel()
 	const rows = 100_000
 	rng, b := rand.New(rand.NewPCG(1, 2)), &index.Builder{}

@@ -23,7 +23,7 @@ func TestLocationDerivesBaseURLAndPrefix(t *testing.T) {
 	}
 }
 
-func TestValidateEncryption(t *testing.T) {
+func TestValidateRejectsInvalidServerSideEncryptionSettings(t *testing.T) {
 	t.Parallel()
 	for _, tc := range []struct{ encryption, key, want string }{
 		{"AES256", "", ""},

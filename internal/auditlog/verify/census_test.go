@@ -2,7 +2,7 @@ package verify
 
 import "testing"
 
-func TestOverlappingSpansCountOnce(t *testing.T) {
+func TestRecordsInOverlappingRangesAreCountedOnce(t *testing.T) {
 	t.Parallel()
 	lists := [][]recordSpan{{{20, 30}, {0, 10}}, {{2, 4}, {8, 12}, {20, 30}}}
 	for window, want := range map[recordSpan]uint64{{0, 100}: 22, {5, 25}: 12, {12, 20}: 0, {25, 5}: 0} {

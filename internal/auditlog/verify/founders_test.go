@@ -12,7 +12,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestFounderRequiresValidOwnerSignature(t *testing.T) {
+func TestRestoreSeedNodeIsTrustedOnlyWithValidOwnerSignature(t *testing.T) {
 	t.Parallel()
 	adminKey, signer, _ := ed25519.GenerateKey(nil)
 	nodeKey, _, _ := ed25519.GenerateKey(nil)

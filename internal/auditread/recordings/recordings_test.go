@@ -109,7 +109,7 @@ func TestListPaginationReturnsEachRecordingOnce(t *testing.T) {
 	}
 }
 
-func TestRestartsAreSearchedOnlyForUnfinishedRecordings(t *testing.T) {
+func TestNodeRestartsAreLookedUpOnlyForUnfinishedRecordings(t *testing.T) {
 	t.Parallel()
 	began, restarted := time.Unix(100, 0), time.Unix(200, 0)
 	l := &fakeAuditLog{records: []access.Record{

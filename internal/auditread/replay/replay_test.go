@@ -185,7 +185,7 @@ func TestTranscriptRendersTerminalSequencesAndEvents(t *testing.T) {
 	}
 }
 
-func TestFilmRecordsScreensWithStylesAndCursor(t *testing.T) {
+func TestPlaybackFramesCaptureScreenStylesAndCursor(t *testing.T) {
 	t.Parallel()
 	var film replay.Film
 	render(false, &film, resize(10, 2), prints("\x1b[1;34mdir"), after(0.01, prints("\x1b[m \x1b[8;31;41mx\x1b[m")),

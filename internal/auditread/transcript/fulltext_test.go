@@ -8,7 +8,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestFullTextFollowsItsStatement(t *testing.T) {
+func TestTranscriptShowsFullSQLTextAfterMaskedStatement(t *testing.T) {
 	t.Parallel()
 	source := aggregatorWith(
 		piece(1, "statement", "", "masked", "true", "sql", "DO '*'", "account", "reader"),

@@ -12,7 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-func TestLeafIsVerifiedByTheRoot(t *testing.T) {
+func TestLeafCertificateVerifiesOnlyForItsHosts(t *testing.T) {
 	t.Parallel()
 	a, err := ca.Open(t.TempDir())
 	if err != nil {

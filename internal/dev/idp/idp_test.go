@@ -164,7 +164,7 @@ func TestAuthorizeRejectsInvalidRequests(t *testing.T) {
 	}
 }
 
-func TestCodeIsSingleUseBoundToRequestAndExpires(t *testing.T) {
+func TestAuthorizationCodeIsSingleUseBoundToRequestAndExpires(t *testing.T) {
 	t.Parallel()
 	setup := start(t, nil)
 	newCode := func() string {

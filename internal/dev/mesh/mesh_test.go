@@ -171,7 +171,7 @@ func TestUnusableBasePortsAreRejected(t *testing.T) {
 }
 
 // Scripts rely on the field names in dev.json, so they must not change.
-func TestDescriptionKeepsJSONFieldNames(t *testing.T) {
+func TestDevJSONFieldNamesAreStable(t *testing.T) {
 	t.Parallel()
 	example := `{"regions": [{"name": "eu-west", "proxy": "127.0.0.1:18443", "api": "127.0.0.1:17443", "ops": "127.0.0.1:19464", "pid": 4242, "data_dir": "/d"}],
 	 "hosts": {"echo": "echo.localhost", "billing": "billing.localhost", "sign_in": "auth.localhost"},

@@ -8,7 +8,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestCheckClassifiesRelease05Texts(t *testing.T) {
+func TestCheckClassifiesDoctorMessagesFromOlderRelease(t *testing.T) {
 	t.Parallel()
 	for _, tc := range []struct{ area, object, cause, want string }{
 		{"nodes", "port for users of node px", "10.0.0.1:443 accepts connections from its own machine, but it could " +

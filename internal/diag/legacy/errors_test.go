@@ -11,7 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-func TestErrorClassifiesRelease05Messages(t *testing.T) {
+func TestErrorDerivesCodeFromMessagesOfOlderRelease(t *testing.T) {
 	t.Parallel()
 	for _, tc := range []struct {
 		status     codes.Code

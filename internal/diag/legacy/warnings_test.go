@@ -10,7 +10,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestWarningClassifiesRelease05Texts(t *testing.T) {
+func TestWarningDerivesCodeFromMessagesOfOlderRelease(t *testing.T) {
 	t.Parallel()
 	for _, tc := range []struct{ kind, subject, text, want string }{
 		{"route", "a", "on px, routes a, b, c and 2 more cannot be served: secret key for header X-Key: must be one line",
@@ -40,7 +40,7 @@ func TestWarningClassifiesRelease05Texts(t *testing.T) {
 	}
 }
 
-func TestUpstreamCodeOverridesText(t *testing.T) {
+func TestFailingUpstreamPrefersExplicitCodeOverErrorText(t *testing.T) {
 	t.Parallel()
 	f := &iapmeshv1.FailingUpstream{Code: diag.WarnUpstreamDown, Error: "the mesh cannot log in: refused"}
 	if code, _ := legacy.FailingUpstream(f); code != f.Code {

@@ -406,7 +406,7 @@ func TestSiteReconnectsBeforeClosingConnectionsToLeavingProxy(t *testing.T) {
 }
 
 // In a rolling restart, the proxy to which a site has just moved may stop next.
-func TestEachSiteMoveGetsFullTimeout(t *testing.T) {
+func TestSiteGetsFullReconnectTimeoutEachTimeItsProxyDrains(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		first, second := newFixture(t), newFixture(t)

@@ -141,7 +141,7 @@ func TestProxyJoinOrDepartureMovesOnlyAffectedSites(t *testing.T) {
 	}
 }
 
-func TestSiteReranksOnlyChangedRegion(t *testing.T) {
+func TestSiteReranksProxiesOnlyInRegionThatChanged(t *testing.T) {
 	t.Parallel()
 	changes := []func(*keyring.Node){makeOldRelease, func(*keyring.Node) {},
 		func(n *keyring.Node) { n.Silent = !n.Silent },

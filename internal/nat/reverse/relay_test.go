@@ -208,7 +208,7 @@ func inBubble(t *testing.T, unreachable int, test func(*testing.T, *relayMesh)) 
 	synctest.Test(t, func(t *testing.T) { test(t, startRelays(t, unreachable)) })
 }
 
-func TestCallerUsesOwnConnectionOrRegionalRelay(t *testing.T) {
+func TestCallerUsesDirectConnectionOrElseRelayInItsRegion(t *testing.T) {
 	inBubble(t, 0, func(t *testing.T, m *relayMesh) {
 		for place := range 15 {
 			c := m.caller(place)
@@ -228,7 +228,7 @@ func TestCallerUsesOwnConnectionOrRegionalRelay(t *testing.T) {
 	})
 }
 
-func TestCallerFindsOnlyRelayThatSiteReaches(t *testing.T) {
+func TestCallerFindsAndRemembersOnlyRelayConnectedToSite(t *testing.T) {
 	inBubble(t, 14, func(t *testing.T, m *relayMesh) {
 		c := m.caller(0)
 		m.reaches(c.DialProxy, 0)
@@ -316,7 +316,7 @@ func TestLeavingRelayWaitsForOpenConnections(t *testing.T) {
 	})
 }
 
-func TestRelayedConnectionsAreLimited(t *testing.T) {
+func TestRelayRefusesConnectionsAboveLimit(t *testing.T) {
 	for name, limits := range map[string][2]int{"in all": {2, 100}, "for one site": {100, 2}} {
 		t.Run(name, func(t *testing.T) {
 			inBubble(t, 14, func(t *testing.T, m *relayMesh) {
@@ -337,7 +337,7 @@ func TestRelayedConnectionsAreLimited(t *testing.T) {
 	}
 }
 
-func TestProbesSkipSiteAndBackOffAfterFailure(t *testing.T) {
+func TestProbesAreAnsweredByRelayAndBackOffAfterFailure(t *testing.T) {
 	inBubble(t, 0, func(t *testing.T, m *relayMesh) {
 		c := m.caller(14)
 		if _, err := m.dial(c.Probe); err != nil || len(m.takeNoted(&m.served)) > 0 {
@@ -366,7 +366,7 @@ func TestProbesSkipSiteAndBackOffAfterFailure(t *testing.T) {
 	})
 }
 
-func TestProbesOfManyLostSitesShareRelaySearch(t *testing.T) {
+func TestProbingManyUnreachableSitesDialsFewRelaysPerSite(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		const sites, others = 200, 14
@@ -407,7 +407,7 @@ func TestProbesOfManyLostSitesShareRelaySearch(t *testing.T) {
 	})
 }
 
-func TestRequestsDialSilentSiteButProbesDoNot(t *testing.T) {
+func TestSiteMarkedDownIsDialedForRequestsButNotForProbes(t *testing.T) {
 	inBubble(t, 0, func(t *testing.T, m *relayMesh) {
 		m.change("site-0", func(n *keyring.Node) { n.Silent = true })
 		c := m.caller(14)

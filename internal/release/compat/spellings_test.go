@@ -6,7 +6,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/release/compat"
 )
 
-func TestVerbFirst(t *testing.T) {
+func TestVerbFirstRewritesNounFirstCommandsInText(t *testing.T) {
 	t.Parallel()
 	for text, want := range map[string]string{
 		"":                            "",

@@ -363,7 +363,7 @@ func TestSampleSnapshotFilesRestore(t *testing.T) {
 	})
 }
 
-func TestSampleDirectoriesRecover(t *testing.T) {
+func TestRecoverMigratesSampleDataDirectories(t *testing.T) {
 	t.Parallel()
 	eachFormat(t, []string{"c2"}, func(t *testing.T, s *sample) {
 		c := bootstrap.RecoverConfig{Config: newMesh(s).configs["c2"], Sign: s.sign, Now: s.now}

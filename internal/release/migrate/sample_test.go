@@ -57,7 +57,7 @@ func eachFormat(t *testing.T, nodes []string, test func(*testing.T, *sample)) {
 	}
 }
 
-func TestNewestReleaseHasASample(t *testing.T) {
+func TestNewestReleaseHasMigrationTestData(t *testing.T) {
 	t.Parallel()
 	minor := strings.Split(version.PreviousRelease, ".")[1]
 	if _, err := os.Stat("testdata/format" + minor + ".zip"); err != nil {

@@ -139,7 +139,7 @@ func TestMigrationResumesAfterInterruptionAtEachCommit(t *testing.T) {
 	}
 }
 
-func TestLaterFormatsNeedNoMigration(t *testing.T) {
+func TestStateFormats2And3NeedNoMigration(t *testing.T) {
 	t.Parallel()
 	for _, format := range []int{2, 3} {
 		s := unpack(t, format, "c2")

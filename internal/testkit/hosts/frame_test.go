@@ -11,7 +11,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-func TestOffloadedFrameLosesSinglePackets(t *testing.T) {
+func TestPacketLossSplitsGSOFrameIntoSurvivingSegments(t *testing.T) {
 	t.Parallel()
 
 	// Four packets with up to two bytes each, from sequence number 100, and a FIN.

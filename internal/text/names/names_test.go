@@ -7,7 +7,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/names"
 )
 
-func TestValidRegion(t *testing.T) {
+func TestValidRegionAcceptsOnlyLowercaseDNSLabels(t *testing.T) {
 	t.Parallel()
 	for region, want := range map[string]bool{
 		"eu": true, "eu-west-1": true, strings.Repeat("a", 63): true,
@@ -20,7 +20,7 @@ func TestValidRegion(t *testing.T) {
 	}
 }
 
-func TestSuggest(t *testing.T) {
+func TestSuggestOffersClosestNameOrListsAllChoices(t *testing.T) {
 	t.Parallel()
 	for word, want := range map[string]string{
 		"wikki": `: did you mean "wiki"?`, "WIKI": `: did you mean "wiki"?`, "zzzz": ": expected one of wiki, shop",

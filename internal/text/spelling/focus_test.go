@@ -25,7 +25,7 @@ func FuzzKnownForMatchesFullKnown(f *testing.F) {
 	})
 }
 
-func TestKnownForSkipsUnrelatedUsers(t *testing.T) {
+func TestNewKnownForStoresOnlyUsersResemblingGivenNames(t *testing.T) {
 	t.Parallel()
 	known := spelling.NewKnownFor([]spelling.Name{spelling.OfUser("ana@example.com")})
 	known.AddUser("okta/bob", "bob@example.com", nil)

@@ -14,7 +14,7 @@ func knownNames() *spelling.Known {
 	return known
 }
 
-func TestDoubtAndTypoFlagLikelyMisspellings(t *testing.T) {
+func TestLikelyMisspelledNamesGetHints(t *testing.T) {
 	t.Parallel()
 	known := knownNames()
 	for kind, cases := range map[spelling.Kind]map[string]string{

@@ -6,7 +6,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/spelling"
 )
 
-func TestTypoAndSlipDetectSimilarGroupNames(t *testing.T) {
+func TestGroupNameSimilarToKnownGroupIsFlaggedAsTypo(t *testing.T) {
 	t.Parallel()
 	for _, c := range []struct {
 		written, known string

@@ -85,7 +85,7 @@ func TestDecodeReportsAllProblemsAtOnce(t *testing.T) {
 	}
 }
 
-func TestLineOf(t *testing.T) {
+func TestLineOfReturnsLineOfFieldOrNearestParent(t *testing.T) {
 	t.Parallel()
 	const text = "# first\nname: x\nparts:\n- roles: a\n- roles: b\n  line: 1\n"
 	docs, err := strictyaml.Parse("f", []byte(text), 1<<16)

@@ -6,7 +6,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/token/claimrule"
 )
 
-func TestAllowsAnyBranchReadsGitLabSubjects(t *testing.T) {
+func TestAllowsAnyBranchDetectsWildcardInGitLabSubject(t *testing.T) {
 	t.Parallel()
 	for subject, want := range map[string]bool{
 		"project_path:acme/shop:*":                        true,

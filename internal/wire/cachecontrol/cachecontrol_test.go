@@ -23,7 +23,7 @@ func headers(text string) http.Header {
 	return h
 }
 
-func TestMakePrivate(t *testing.T) {
+func TestMakePrivateForbidsStorageInSharedCaches(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		status   int

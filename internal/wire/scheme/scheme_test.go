@@ -6,7 +6,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/wire/scheme"
 )
 
-func TestOfAndOfClientLookUpSchemes(t *testing.T) {
+func TestSchemeIsLookedUpByURLOrClientName(t *testing.T) {
 	t.Parallel()
 	for url, want := range map[string]string{
 		"tcp://a:1": "tcp", "ssh://a:22": "ssh", "postgres://a:1": "postgres",
@@ -24,7 +24,7 @@ func TestOfAndOfClientLookUpSchemes(t *testing.T) {
 	}
 }
 
-func TestListed(t *testing.T) {
+func TestListedJoinsSchemesWithCommasAndConjunction(t *testing.T) {
 	t.Parallel()
 	ssh := func(s scheme.Scheme) bool { return s.Name == scheme.SSH }
 	for want, got := range map[string]string{

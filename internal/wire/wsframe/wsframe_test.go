@@ -18,7 +18,7 @@ var headers = map[string]wsframe.Header{
 	"\x40\xfe\x01\x00\x01\x02\x03\x04":         {Extension: true, Masked: true, Mask: [4]byte{1, 2, 3, 4}, Length: 256},
 }
 
-func TestParse(t *testing.T) {
+func TestParseDecodesFrameHeaderAndDetectsIncompleteInput(t *testing.T) {
 	t.Parallel()
 	for text, want := range headers {
 		if got, complete := wsframe.Parse([]byte(text)); got != want || !complete {

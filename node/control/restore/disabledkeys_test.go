@@ -12,7 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-func TestDisabledKeyWarnings(t *testing.T) {
+func TestWarningSuggestsResumingOrRevokingKeyDisabledByRestore(t *testing.T) {
 	t.Parallel()
 	const resume, replace = "iapmesh suspend key k --undo", "iapmesh revoke key k --cascade keep"
 	const rotated = keyname.RotatedTo + "abcdefghijklmnop"

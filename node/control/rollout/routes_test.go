@@ -57,7 +57,7 @@ func routeIn(name string, regions ...string) *resource.Route {
 	return r
 }
 
-func TestWarningsForRoutesThatCannotBeServed(t *testing.T) {
+func TestRouteWarningExplainsWhyNoProxyCanServeRoute(t *testing.T) {
 	t.Parallel()
 	const (
 		noEntry = "no proxy is accepting user requests: "
@@ -109,7 +109,7 @@ func TestDelegatedRouteNeedsAProxyInItsRegion(t *testing.T) {
 	}
 }
 
-func TestThousandsOfRoutesShareFewWarnings(t *testing.T) {
+func TestWarningsForThousandsOfRoutesAreMerged(t *testing.T) {
 	t.Parallel()
 	proxies := []string{"a eu"}
 	for i := range 50 {
@@ -127,7 +127,7 @@ func TestThousandsOfRoutesShareFewWarnings(t *testing.T) {
 	}
 }
 
-func TestFailingAccountAffectsNoRoute(t *testing.T) {
+func TestAccountCheckWarningListsNoAffectedRoutes(t *testing.T) {
 	t.Parallel()
 	routes := []*resource.Route{{Name: "wiki", IdentityProviders: []string{"corp"}}}
 	im := &impact{view: &state.View{Config: &resource.Configuration{Routes: routes}}}

@@ -8,7 +8,7 @@ import (
 )
 
 // A term can end by itself while a transfer of leadership is in progress.
-func TestStopLeadingAfterTermHasEnded(t *testing.T) {
+func TestStopLeadingIsNoOpAfterTermHasEnded(t *testing.T) {
 	t.Parallel()
 	w, calls := txn.New(txn.Config{Now: time.Now}), 0
 	w.Lead(1, func() { calls++ })

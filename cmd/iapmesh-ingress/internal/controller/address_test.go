@@ -58,7 +58,7 @@ func TestIngressKeepsItsAddressWhileTheProxiesHaveNone(t *testing.T) {
 	})
 }
 
-func TestInvalidIngressFollowsTheProxiesUntilItsRoutesAreGone(t *testing.T) {
+func TestInvalidIngressTracksProxyAddressesWhileItHasRoutes(t *testing.T) {
 	simulate(t, func(t *testing.T, f *fixture) {
 		f.create("orders", "orders")
 		f.settle()

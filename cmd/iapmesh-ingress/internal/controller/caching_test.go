@@ -31,7 +31,7 @@ func (f *fixture) wantOmissionWarning(host string) {
 	}
 }
 
-func TestNewRouteOmitsSharedCaching(t *testing.T) {
+func TestNewRouteOmitsPublicCacheControlHeader(t *testing.T) {
 	simulate(t, func(_ *testing.T, f *fixture) {
 		f.create("orders", "orders")
 		f.annotate("orders", onlyLeads+cachingHeaders)
@@ -52,7 +52,7 @@ func TestNewRouteOmitsSharedCaching(t *testing.T) {
 	})
 }
 
-func TestStoredRouteKeepsSharedCaching(t *testing.T) {
+func TestExistingRouteKeepsPublicCacheControlHeader(t *testing.T) {
 	simulate(t, func(_ *testing.T, f *fixture) {
 		f.store(shopZone + "  public: true")
 		f.create("orders", "orders")

@@ -17,7 +17,7 @@ const (
 	unknownSchedule = "allow: [{groups: [okta/shop], hours: [office]}]"
 )
 
-func TestIdleTimeAndRestartsWriteNothing(t *testing.T) {
+func TestIdleOrRestartedControllerMakesNoRedundantWrites(t *testing.T) {
 	simulate(t, func(t *testing.T, f *fixture) {
 		f.create("orders", "orders")
 		f.create("broken", "broken")
@@ -41,7 +41,7 @@ func TestIdleTimeAndRestartsWriteNothing(t *testing.T) {
 	})
 }
 
-func TestInvalidEditFailsClosed(t *testing.T) {
+func TestInvalidIngressEditMakesRouteDenyAllRequests(t *testing.T) {
 	for _, annotation := range []string{"alow: []", "allow: [{anyone: true}]", unknownSchedule} {
 		simulate(t, func(t *testing.T, f *fixture) {
 			f.create("orders", "orders")
@@ -79,7 +79,7 @@ func TestRefusedIngressDoesNotBlockOthers(t *testing.T) {
 	})
 }
 
-func TestFullZoneAdmitsOldestIngresses(t *testing.T) {
+func TestZoneAtRouteLimitPublishesOldestIngressesFirst(t *testing.T) {
 	simulate(t, func(_ *testing.T, f *fixture) {
 		f.store(shopZone + "  max_routes: 2")
 		for _, name := range []string{"d", "c", "b", "a"} {
@@ -100,7 +100,7 @@ func TestFullZoneAdmitsOldestIngresses(t *testing.T) {
 	})
 }
 
-func TestHostBelongsToOneIngress(t *testing.T) {
+func TestSecondIngressForSameHostGetsHostConflict(t *testing.T) {
 	simulate(t, func(_ *testing.T, f *fixture) {
 		f.create("oldest", "elsewhere")
 		f.create("holder", "orders")
@@ -136,7 +136,7 @@ func TestIngressesCanSwapHosts(t *testing.T) {
 	})
 }
 
-func TestHostHandoverDoesNotCloseReceivingIngress(t *testing.T) {
+func TestMovingHostToAnotherIngressDoesNotDisableItsRoutes(t *testing.T) {
 	simulate(t, func(_ *testing.T, f *fixture) {
 		f.create("new", "preview")
 		f.create("old", "live")
@@ -158,7 +158,7 @@ func policyAbout(r *resource.Route) string {
 		r.Name)
 }
 
-func TestUndeletableRouteIsClosed(t *testing.T) {
+func TestRouteThatCannotBeDeletedDeniesAllRequests(t *testing.T) {
 	causes := map[string]func(*fixture){
 		"deleted Ingress": func(f *fixture) { f.remove("orders") },
 		"narrowed zone":   func(f *fixture) { f.store(strings.Replace(shopZone, "*.shop.svc", "*.other.svc", 1)) },
@@ -185,7 +185,7 @@ func TestUndeletableRouteIsClosed(t *testing.T) {
 	}
 }
 
-func TestRouteThatCannotBeClosedIsReported(t *testing.T) {
+func TestFailureToDisableRouteIsReported(t *testing.T) {
 	simulate(t, func(_ *testing.T, f *fixture) {
 		f.create("orders", "orders")
 		f.settle()
@@ -216,7 +216,7 @@ func TestConcurrentManualEditIsReverted(t *testing.T) {
 	})
 }
 
-func TestFailedListDeletesNothing(t *testing.T) {
+func TestNoRoutesAreDeletedIfListingIngressesFails(t *testing.T) {
 	simulate(t, func(t *testing.T, f *fixture) {
 		f.create("orders", "orders")
 		f.settle()
@@ -230,7 +230,7 @@ func TestFailedListDeletesNothing(t *testing.T) {
 	})
 }
 
-func TestOutageAffectsOnlyEditedIngresses(t *testing.T) {
+func TestMeshOutageMarksOnlyEditedIngressesNotSynced(t *testing.T) {
 	outages := map[string]func(f *fixture, active bool){
 		"no leader": func(f *fixture, active bool) {
 			f.meshErr = nil

@@ -11,7 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/diag/finding"
 )
 
-func TestOpenProviderWarningIsNotCrowdedOut(t *testing.T) {
+func TestOpenProviderWarningIsEmittedDespiteManyOtherFindings(t *testing.T) {
 	simulate(t, func(t *testing.T, f *fixture) {
 		f.create("orders", "orders")
 		f.settle()

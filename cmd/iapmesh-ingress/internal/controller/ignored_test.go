@@ -7,7 +7,7 @@ import (
 	networkingv1 "k8s.io/api/networking/v1"
 )
 
-func TestForeignRestrictionIsReportedUntilRemoved(t *testing.T) {
+func TestOtherControllersRestrictionIsReportedUntilRemoved(t *testing.T) {
 	const key = "haproxy.org/allow-list"
 	simulate(t, func(t *testing.T, f *fixture) {
 		f.create("orders", "orders")
@@ -32,7 +32,7 @@ func TestForeignRestrictionIsReportedUntilRemoved(t *testing.T) {
 	})
 }
 
-func TestACMESolverIngressDoesNotCloseApplication(t *testing.T) {
+func TestACMESolverIngressDoesNotDisableApplicationRoute(t *testing.T) {
 	const challenge, solver = "/.well-known/acme-challenge/token", "cm-acme-http-solver-x7k2p"
 	for _, pathType := range []networkingv1.PathType{"Exact", "ImplementationSpecific"} {
 		simulate(t, func(t *testing.T, f *fixture) {

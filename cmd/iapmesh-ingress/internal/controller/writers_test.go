@@ -61,7 +61,7 @@ func TestAnotherEditorsRoutesAreKeptUntilHandover(t *testing.T) {
 	}
 }
 
-func TestOwnRouteChangesBesideAnotherEditorsRoute(t *testing.T) {
+func TestControllerUpdatesOwnRouteAndLeavesOtherEditorsRoute(t *testing.T) {
 	simulate(t, func(t *testing.T, f *fixture) {
 		f.create("orders", "orders")
 		f.addPath("orders", "/api", networkingv1.PathTypePrefix, "web")

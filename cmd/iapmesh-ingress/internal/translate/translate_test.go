@@ -129,7 +129,7 @@ func TestPlanAcceptsSupportedIngressFeatures(t *testing.T) {
 	}
 }
 
-func TestInvalidIngressCreatesNothing(t *testing.T) {
+func TestInvalidIngressCreatesNoRoutes(t *testing.T) {
 	t.Parallel()
 	var manyPaths strings.Builder
 	for i := range 1000 {

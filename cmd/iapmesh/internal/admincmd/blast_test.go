@@ -12,7 +12,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestBlastTreeListsEffectsOfRevocation(t *testing.T) {
+func TestRevocationImpactTreeListsEffects(t *testing.T) {
 	t.Parallel()
 	quarantined := &iapmeshv1.NodeChange{
 		Node: &iapmeshv1.Node{Id: "n-1", Name: "px-1", Region: "eu-west",

@@ -10,7 +10,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestDenialCoverageCombinesResponses(t *testing.T) {
+func TestRevocationReachIsMergedFromAllNodeResponses(t *testing.T) {
 	t.Parallel()
 	missed := func(names ...string) (nodes []*iapmeshv1.UnreachedNode) {
 		for _, name := range names {
@@ -34,7 +34,7 @@ func TestDenialCoverageCombinesResponses(t *testing.T) {
 	}
 }
 
-func TestDenialRemedyWithoutForwarding(t *testing.T) {
+func TestUnforwardedRevocationWarnsThatOtherRegionsMayLackIt(t *testing.T) {
 	t.Parallel()
 	reach := denialSender{}.reachRemaining(t.Context(), []*iapmeshv1.DenyResponse{{Region: "eu"}}, nil)
 

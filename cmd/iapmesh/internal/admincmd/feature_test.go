@@ -10,7 +10,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestDeclinedFeatureIsNotReportedAsBug(t *testing.T) {
+func TestDecliningFeaturePromptIsNotReportedAsBug(t *testing.T) {
 	t.Parallel()
 	c := cli.New(strings.NewReader(""), t.Output(), t.Output())
 	c.Client, c.Profile = &profile.Client{}, &profile.Profile{} // only a connected command suggests a remedy

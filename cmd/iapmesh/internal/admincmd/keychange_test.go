@@ -10,7 +10,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestRevokedChainListsEveryKeyAndUnusualCascades(t *testing.T) {
+func TestRevokeKeyOutputListsEveryKeyAndDifferingCascadeModes(t *testing.T) {
 	t.Parallel()
 	resp := &iapmeshv1.RevokeKeyResponse{}
 	for i := range 8 {

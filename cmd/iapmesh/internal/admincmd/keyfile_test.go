@@ -25,7 +25,7 @@ func (k keyLookup) GetKey(_ context.Context, ref string) (*iapmeshv1.GetKeyRespo
 }
 
 // If a response is lost, the retry is refused. Deleting the file then would lose a key that admits nodes.
-func TestKeyFileIsKeptIfMeshMayHaveKey(t *testing.T) {
+func TestKeyFileIsKeptIfKeyMayHaveBeenIssued(t *testing.T) {
 	t.Parallel()
 
 	for name, tc := range map[string]struct {

@@ -8,7 +8,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestRevokeCommandLineRepeatsTheRevocation(t *testing.T) {
+func TestSuggestedRevokeCommandRepeatsOriginalRevocation(t *testing.T) {
 	t.Parallel()
 	type request = iapmeshv1.RevokeRequest
 	type response = iapmeshv1.RevokeResponse
@@ -39,7 +39,7 @@ func TestRevokeCommandLineRepeatsTheRevocation(t *testing.T) {
 	}
 }
 
-func TestLaggingNodesOmitShutDownNodesAndOddAddresses(t *testing.T) {
+func TestLaggingNodeListOmitsStoppedNodesAndUnsafeAddresses(t *testing.T) {
 	t.Parallel()
 	status, rollout := &iapmeshv1.Status{}, &iapmeshv1.Rollout{}
 	for _, name := range []string{"stopped", "silent", "odd,one", "cut"} {

@@ -22,7 +22,7 @@ var lineageNow = time.Date(2026, 11, 24, 12, 0, 0, 0, time.UTC)
 
 func ago(d time.Duration) *timestamppb.Timestamp { return timestamppb.New(lineageNow.Add(-d)) }
 
-func TestLineageTableForNodeKey(t *testing.T) {
+func TestLineageOfNodeKeyListsItsNodesAndSessions(t *testing.T) {
 	t.Parallel()
 	active := iapmeshv1.NodeState_NODE_STATE_ACTIVE
 	proxy := []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY}
@@ -81,7 +81,7 @@ not shown: 1 other key in this rotation chain with no nodes or decisions
 	}
 }
 
-func TestLineageTableShowsSilentNode(t *testing.T) {
+func TestLineageTableMarksUnresponsiveNode(t *testing.T) {
 	t.Parallel()
 	web := &iapmeshv1.Node{Name: "web-1", Region: "eu-west", Roles: []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY},
 		State: iapmeshv1.NodeState_NODE_STATE_ACTIVE, ProvisioningKey: "k1"}
@@ -97,7 +97,7 @@ func TestLineageTableShowsSilentNode(t *testing.T) {
 	}
 }
 
-func TestLineageTableForServiceKey(t *testing.T) {
+func TestLineageOfServiceKeyListsCallsPerRoute(t *testing.T) {
 	t.Parallel()
 	calls := func(decision string, records uint64) *iapmeshv1.KeyActivity {
 		return &iapmeshv1.KeyActivity{Subjects: []string{"service/ci-shop"}, Decisions: []*iapmeshv1.DecisionCount{

@@ -8,7 +8,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestOneCopyNoticeDependsOnAggregatorsAndAuditStore(t *testing.T) {
+func TestSingleCopyWarningIsShownUnlessAuditLogIsReplicated(t *testing.T) {
 	t.Parallel()
 	aggregator := &iapmeshv1.NodeStatus{Node: &iapmeshv1.Node{State: iapmeshv1.NodeState_NODE_STATE_ACTIVE,
 		Roles: []iapmeshv1.Role{iapmeshv1.Role_ROLE_AGGREGATOR}}}

@@ -41,7 +41,7 @@ func TestEmailMustResolveToExactlyOneAccount(t *testing.T) {
 	}
 }
 
-func TestProviderObstacleFailsForUnknownPreset(t *testing.T) {
+func TestReauthenticationCheckFailsForUnknownProviderPreset(t *testing.T) {
 	t.Parallel()
 	spec := `{"kind":"IdentityProvider","name":"idp","preset":"planet","oidc":{"client_id":"x"}}`
 	if _, err := providerObstacle(resource.Ref{Kind: "IdentityProvider", Name: "idp"}, []byte(spec)); err == nil {

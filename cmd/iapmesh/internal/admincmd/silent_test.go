@@ -16,7 +16,7 @@ func silentProxy(name string) *iapmeshv1.NodeStatus {
 		State: iapmeshv1.NodeState_NODE_STATE_ACTIVE, Roles: []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY}}}
 }
 
-func TestSilentNodeIsShownWithItsLeaveTime(t *testing.T) {
+func TestUnresponsiveNodeIsShownWithItsRemovalTime(t *testing.T) {
 	t.Parallel()
 	s, l := silentProxy("px"), &listing{}
 	nodesListing(l, &iapmeshv1.ListNodesResponse{Nodes: []*iapmeshv1.NodeStatus{s}})
@@ -35,7 +35,7 @@ func TestSilentNodeIsShownWithItsLeaveTime(t *testing.T) {
 	}
 }
 
-func TestDoctorSummarizesSilentNodesInOneCheck(t *testing.T) {
+func TestDoctorSummarizesUnresponsiveNodesInOneCheck(t *testing.T) {
 	t.Parallel()
 	status := &iapmeshv1.Status{}
 	for i := range 30 {
@@ -48,7 +48,7 @@ func TestDoctorSummarizesSilentNodesInOneCheck(t *testing.T) {
 	}
 }
 
-func TestSignInImpactTextDependsOnNodeType(t *testing.T) {
+func TestWarningOfWhoMustSignInAgainDependsOnNodeType(t *testing.T) {
 	t.Parallel()
 	private := silentProxy("plant").Node
 	private.Private = true

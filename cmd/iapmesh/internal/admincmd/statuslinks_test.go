@@ -32,7 +32,7 @@ func statusWithCutLink() *iapmeshv1.Status {
 	return s
 }
 
-func TestStatusShowsLinks(t *testing.T) {
+func TestStatusSummarizesRegionLinksWithDetailsInWideOutput(t *testing.T) {
 	t.Parallel()
 	const summary = "links between regions: 1 working (round trip 140 ms), 1 broken, no data from lima\n"
 	details := []string{"gossip fails", "from oregon to eu: 140 ms, measured 20 s ago",
@@ -55,7 +55,7 @@ func TestStatusShowsLinks(t *testing.T) {
 	}
 }
 
-func TestDoctorOmitsSymptomsOfCutLink(t *testing.T) {
+func TestDoctorReportsBrokenRegionLinkButNotItsSymptoms(t *testing.T) {
 	t.Parallel()
 	var causes []string
 	for _, check := range checkStatus(statusWithCutLink()) {
@@ -68,7 +68,7 @@ func TestDoctorOmitsSymptomsOfCutLink(t *testing.T) {
 	}
 }
 
-func TestDoctorHidesOnlyFindingsCausedByCutLink(t *testing.T) {
+func TestDoctorHidesOnlyFindingsCausedByBrokenRegionLink(t *testing.T) {
 	t.Parallel()
 	status := statusWithCutLink()
 	status.Nodes = []*iapmeshv1.NodeStatus{{Node: &iapmeshv1.Node{Id: "id2", Name: "p2", Region: "tokyo"}}}
@@ -94,7 +94,7 @@ func TestDoctorHidesOnlyFindingsCausedByCutLink(t *testing.T) {
 	}
 }
 
-func TestDoctorFindsThatACutLinkPreventsFailover(t *testing.T) {
+func TestDoctorReportsThatBrokenRegionLinkPreventsFailover(t *testing.T) {
 	t.Parallel()
 	status := &iapmeshv1.Status{Links: statusWithCutLink().Links}
 	for _, region := range []string{"eu", "oregon", "tokyo"} {

@@ -48,7 +48,7 @@ func TestCombinedRecordPrintsAsDecisionAndOutcome(t *testing.T) {
 	}
 }
 
-func TestLineShowsCallerRouteSourceAndKeys(t *testing.T) {
+func TestAuditLineShowsCallerRouteSourceAndKeys(t *testing.T) {
 	t.Parallel()
 	for want, record := range map[string]audit.Record{
 		"deny  key/k1  decision=refused  source=10.0.0.7  key=k1  at": {

@@ -11,7 +11,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestResolveLogNodePrefersCurrentNodeWithName(t *testing.T) {
+func TestNodeNameResolvesToCurrentNodeBeforeFormerOnes(t *testing.T) {
 	t.Parallel()
 	const active, left = iapmeshv1.NodeState_NODE_STATE_ACTIVE, iapmeshv1.NodeState_NODE_STATE_LEFT
 	status := &iapmeshv1.Status{}

@@ -8,7 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/auditread/recordings"
 )
 
-func TestPartialSearchDoesNotRuleOutRecordings(t *testing.T) {
+func TestPartialSearchDoesNotClaimThatNoRecordingsMatch(t *testing.T) {
 	t.Parallel()
 	for page, partial := range map[*recordings.Page]bool{
 		{}: false, {Older: time.Now()}: true, {Missing: []string{"agg-1 did not answer."}}: true,

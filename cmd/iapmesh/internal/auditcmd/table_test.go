@@ -103,7 +103,7 @@ func summaries(table string) (rows []string) {
 	return rows
 }
 
-func TestTableLayout(t *testing.T) {
+func TestTablePrintsHeaderAndAlignedColumns(t *testing.T) {
 	t.Parallel()
 	count := audit.Record{Kind: audit.KindRefusals, Time: allowed("").Time, Route: "wiki", SourceIP: "10.0.0.8",
 		Node: "n2", Refusals: &audit.Span{Count: 6, Reason: "invalid_token"}}
@@ -230,7 +230,7 @@ func TestTableEscapesUntrustedText(t *testing.T) {
 	}
 }
 
-func TestTableStreamsLongAnswers(t *testing.T) {
+func TestTableStreamsLargeResultsWithBoundedMemory(t *testing.T) {
 	t.Parallel()
 	table, out := newTestTable()
 	const requests = 3 * maxHeld
@@ -249,7 +249,7 @@ func TestTableStreamsLongAnswers(t *testing.T) {
 	}
 }
 
-func TestFollowRepeatsRowOnlyAfterFailure(t *testing.T) {
+func TestFollowPrintsRequestAgainOnlyIfItFails(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		table, out := newTestTable()
@@ -277,8 +277,8 @@ func TestFollowRepeatsRowOnlyAfterFailure(t *testing.T) {
 	})
 }
 
-// TestPipedOutputIsUnchanged pins the output of release 0.7, which scripts read.
-func TestPipedOutputIsUnchanged(t *testing.T) {
+// TestPipedOutputKeepsRelease07Format pins the output of release 0.7, which scripts read.
+func TestPipedOutputKeepsRelease07Format(t *testing.T) {
 	t.Parallel()
 	records := []audit.Record{
 		allowed("a", answered(200), path("/"+strings.Repeat("long", 30))),

@@ -129,7 +129,7 @@ func TestPruneKeepsForbidPoliciesOfKeptRoute(t *testing.T) {
 	}
 }
 
-func TestPruneDeletesForbidPoliciesNoKeptRouteNeeds(t *testing.T) {
+func TestPruneDeletesForbidPoliciesThatNoRemainingRouteNeeds(t *testing.T) {
 	t.Parallel()
 	f := newPruneFixture(t)
 	f.add(routeIn("shop", "shop.web"), "pipeline")
@@ -208,7 +208,7 @@ func TestPruneWarnsAboutOwnersLeftoverRoutesInDelegatedZone(t *testing.T) {
 	}
 }
 
-func TestPruneCountsOtherWritersResourcesAndNamesHandovers(t *testing.T) {
+func TestPruneCountsOtherWritersResourcesAndListsOwnerChanges(t *testing.T) {
 	t.Parallel()
 	f := newPruneFixture(t)
 	f.add(routeIn("", "imported"), "applied", "owner")

@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/diag/finding"
 )
 
-func TestRefuseRevertsNotesInheritedRevertUnlessAllowed(t *testing.T) {
+func TestRefuseRevertsPrintsNoteForInheritedRevertUnlessAllowed(t *testing.T) {
 	t.Parallel()
 	findings := finding.List{{Code: diag.FindingInheritedRevert, Revision: "1.42"}}
 	for allowed, want := range map[string]bool{"1.7": true, "1.42": false} {

@@ -10,7 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev/mesh"
 )
 
-func TestDevHelpMatchesHighestPortUsed(t *testing.T) {
+func TestBasePortHelpMatchesHighestPortThatDevUses(t *testing.T) {
 	t.Parallel()
 	const last = 3029
 	usage := NewDevCommand(cli.New(nil, io.Discard, io.Discard)).Flag("base-port").Usage

@@ -12,7 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-func TestLeaveReadsEntranceOnlyFromMatchingNodeConfig(t *testing.T) {
+func TestLeaveReadsTunnelEndpointOnlyFromMatchingNodeConfig(t *testing.T) {
 	t.Parallel()
 	file := filepath.Join(t.TempDir(), "node.yaml")
 	yaml := "name: plant-1\nregion: plant\ndata_dir: /srv/plant\ndial_out: true\nentrance: sites.example.com\n"
@@ -30,7 +30,7 @@ func TestLeaveReadsEntranceOnlyFromMatchingNodeConfig(t *testing.T) {
 	}
 }
 
-func TestFailedDryRunHintDependsOnEntranceAndCause(t *testing.T) {
+func TestFailedJoinDryRunHintDependsOnTunnelEndpointAndCause(t *testing.T) {
 	t.Parallel()
 	for _, c := range []struct{ entrance, cause, want string }{
 		{"", "connection refused", "setup --open HOST"},

@@ -2,7 +2,7 @@ package hostcmd
 
 import "testing"
 
-func TestGOGCFollowsRecentAllocation(t *testing.T) {
+func TestGOGCAdaptsToRecentAllocation(t *testing.T) {
 	t.Parallel()
 	const mb = 1 << 20
 	for _, tc := range []struct {

@@ -42,7 +42,7 @@ func goroutinesAt(address string) (string, error) {
 	return string(stacks), err
 }
 
-func TestRunServesProfilesWhileTheNodeCannotJoin(t *testing.T) {
+func TestRunServesPprofWhileNodeCannotJoin(t *testing.T) {
 	t.Parallel()
 	silent := must.Get(net.Listen("tcp", "127.0.0.1:0"))
 	defer silent.Close()

@@ -36,7 +36,7 @@ func TestReloadKeepsFlagOverrides(t *testing.T) {
 	}
 }
 
-func TestRootIsWarnedInAnotherUsersDataDir(t *testing.T) {
+func TestRunningAsRootInAnotherUsersDataDirLogsWarning(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	var log bytes.Buffer

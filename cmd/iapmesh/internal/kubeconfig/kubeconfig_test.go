@@ -19,7 +19,7 @@ clusters: [{name: prod, cluster: {server: prod.example.com}}]
 users: [{name: prod, user: {exec: {command: iapmesh, args: [--exec-credential]}}}]
 `
 
-func TestMerge(t *testing.T) {
+func TestMergeAddsEntriesAndPreservesExistingSettings(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct{ file, want string }{
 		"an empty file":          {"", "current-context: prod"},
@@ -41,7 +41,7 @@ func TestMerge(t *testing.T) {
 	}
 }
 
-func TestMergeRefusesToLoseEntries(t *testing.T) {
+func TestMergeFailsIfExistingEntriesWouldBeLost(t *testing.T) {
 	t.Parallel()
 	for _, file := range []string{
 		"users: [{name: prod, user: {token: secret}}]",
@@ -150,7 +150,7 @@ func TestAddPreservesFileOwner(t *testing.T) {
 	}
 }
 
-func TestFindRefusesContentsInPlaceOfAPath(t *testing.T) {
+func TestFindRejectsFileContentsPassedAsPath(t *testing.T) {
 	t.Setenv("KUBECONFIG", "users:\n- name: ana\n  user:\n    token: s3cret\n")
 
 	if _, err := kubeconfig.Find(); !errors.Is(err, secretpath.ErrContents) {

@@ -28,7 +28,7 @@ func (i handlerTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 	return w.Result(), nil
 }
 
-// The fake servers follow "Service account issuer discovery" in the Kubernetes documentation. TestChart in
+// The fake servers follow "Service account issuer discovery" in the Kubernetes documentation. TestHelmChartInstallsAndUpgradesOnRealAPIServer in
 // e2e uses a real API server.
 func TestIssuerDiscoversURLAndKeys(t *testing.T) {
 	t.Parallel()

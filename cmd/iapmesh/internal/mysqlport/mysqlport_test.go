@@ -129,7 +129,7 @@ func TestClientReceivesTunnelErrorInsteadOfGreeting(t *testing.T) {
 	})
 }
 
-func TestResetReachesTheClient(t *testing.T) {
+func TestConnectionResetIsPropagatedToClient(t *testing.T) {
 	t.Parallel()
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {

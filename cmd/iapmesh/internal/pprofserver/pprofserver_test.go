@@ -85,7 +85,7 @@ func TestListenRequiresLoopback(t *testing.T) {
 	}
 }
 
-func TestServesProfiles(t *testing.T) {
+func TestServerServesPprofIndex(t *testing.T) {
 	t.Parallel()
 	url, _ := start(t, patience)
 

@@ -75,7 +75,7 @@ func TestInterviewValidatesConsoleAnswers(t *testing.T) {
 	}
 }
 
-func TestConsoleHasOwnCertificateWithACME(t *testing.T) {
+func TestConsoleGetsSeparateCertificateWhenACMEIsUsed(t *testing.T) {
 	t.Parallel()
 	p := consolePlan(t)
 	p.CertFile, p.ACMEDirectory = setup.ACME, "https://"+freeAddress(t)+"/directory"
@@ -115,7 +115,7 @@ func TestJoiningProxyCannotServeConsole(t *testing.T) {
 	s.refuses(j, "only control nodes serve the console")
 }
 
-func TestConsoleAdminErrorsDoNotBlameTheRoute(t *testing.T) {
+func TestInvalidConsoleAdminErrorDoesNotMentionRouteRule(t *testing.T) {
 	t.Parallel()
 	good := consolePlan(t)
 	for admin, want := range map[string]string{

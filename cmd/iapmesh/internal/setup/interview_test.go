@@ -260,7 +260,7 @@ func TestAllowEveryoneIsRefusedForPublicProviders(t *testing.T) {
 	}
 }
 
-func TestBareNameIsReportedAsAGroup(t *testing.T) {
+func TestUnprefixedAllowValueIsDescribedAsGroup(t *testing.T) {
 	t.Parallel()
 	found, err := setup.DescribeAllow(t.Context(), offlinePlan("ana"))
 	if err != nil || !strings.Contains(found, "the group okta/ana") {
@@ -268,7 +268,7 @@ func TestBareNameIsReportedAsAGroup(t *testing.T) {
 	}
 }
 
-func TestGroupsScopeIsRequestedIfAccepted(t *testing.T) {
+func TestGroupsScopeIsRequestedOnlyIfProviderAcceptsIt(t *testing.T) {
 	t.Parallel()
 	accepts, rejects := goodPlan(t), planWithProvider(t, false, "groups")
 

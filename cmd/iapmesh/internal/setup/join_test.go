@@ -174,7 +174,7 @@ func TestJoinPromptsOnlyForValuesMissingFromKey(t *testing.T) {
 	}
 }
 
-func TestJoinCatchesMistakesWithoutUsingKey(t *testing.T) {
+func TestJoinRejectsInvalidAnswersWithoutConsumingKey(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -291,7 +291,7 @@ func TestJoinFailsIfControlNodeIsUnreachable(t *testing.T) {
 	s.refuses(j, "cannot reach the control node in region eu-west")
 }
 
-func TestFollowerAnswersJoinCheckOnlyWithCurrentView(t *testing.T) {
+func TestFollowerAnswersJoinCheckOnlyIfItsStateIsCurrent(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -310,7 +310,7 @@ func TestFollowerAnswersJoinCheckOnlyWithCurrentView(t *testing.T) {
 	s.refuses(j, "cannot reach a leader")
 }
 
-func TestJoinRequiresCertificatesThatMeshLacks(t *testing.T) {
+func TestJoinRequiresCertificateForHostsThatMeshDoesNotCover(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -342,7 +342,7 @@ func siteWithoutMesh(t *testing.T) *setup.Joining {
 		Roles: []string{"proxy"}, Address: setup.NoAddress, Mesh: []string{"ctl.example.com:7443"}}
 }
 
-func TestJoinOverwritesNothing(t *testing.T) {
+func TestJoinRefusesToOverwriteExistingFiles(t *testing.T) {
 	t.Parallel()
 	for _, name := range []string{"etc/node.yaml", "etc/node.yaml.example", "etc/join.key", "data/node.json"} {
 		j := siteWithoutMesh(t)
@@ -383,7 +383,7 @@ func TestJoinKeyFileIsReadableOnlyByNodeUser(t *testing.T) {
 	}
 }
 
-func TestJoinWithKeyThatRequiresPlatformToken(t *testing.T) {
+func TestJoinWithTokenBoundKeyRequiresValidPlatformToken(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 

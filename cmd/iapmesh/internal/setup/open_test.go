@@ -27,7 +27,7 @@ func read(t *testing.T, file string) string {
 	return string(data)
 }
 
-func TestOpenChangesOnlyTheAddresses(t *testing.T) {
+func TestOpenEditsOnlyListenAndAdvertiseAddressesInNodeConfig(t *testing.T) {
 	t.Parallel()
 	const head = "# Größe: mine\nname: ctl-1   # keep\nregion: main\nroles: [ control ]\n\n"
 	const advertised = "advertise:\n  mesh: \"ctl.example.com:7000\"\n  gossip: \"ctl.example.com:7946\"\n"

@@ -7,7 +7,7 @@ import (
 	"testing"
 )
 
-func TestSetupOpensOrMentionsPort80(t *testing.T) {
+func TestSetupRedirectsPort80OrReportsThatItIsInUse(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		listenProxy string

@@ -77,7 +77,7 @@ func TestPromptedCertificateIsStoredInMeshNotOnDisk(t *testing.T) {
 	}
 }
 
-func TestCertificateIsCopiedIfFromFlagOrInvalid(t *testing.T) {
+func TestCertificateFromFlagOrExpiredIsKeptOnDiskNotInMesh(t *testing.T) {
 	t.Parallel()
 	flagged := goodPlan(t)
 	expired := withTempDirs(t, flagged)

@@ -26,7 +26,7 @@ func start(t *testing.T, variable string) {
 	t.Cleanup(postpone())
 }
 
-func TestFirstCollectionRestoresDefault(t *testing.T) {
+func TestFirstGarbageCollectionRestoresDefaultGOGC(t *testing.T) {
 	start(t, "")
 	if got := currentGOGC(); got != startupGOGC {
 		t.Fatalf("GOGC is %d at startup, want %d", got, startupGOGC)

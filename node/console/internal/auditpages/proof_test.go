@@ -19,7 +19,7 @@ func (l *countingLeader) CallConn(context.Context, rpc.Func) error {
 	return nil
 }
 
-func TestProofQueriesLeaderRightAfterRestart(t *testing.T) {
+func TestAuditProofQueriesLeaderEvenIfViewAgeIsUnknown(t *testing.T) {
 	t.Parallel()
 	r, l := webtest.NewRequest("/", nil, nil), new(countingLeader)
 	r.Request, r.Leader = httptest.NewRequest("POST", "/audit/proof", nil), l

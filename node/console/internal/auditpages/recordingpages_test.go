@@ -29,7 +29,7 @@ func feedOutput(add func(*transcript.Piece) error, terminal bool, texts ...strin
 	}
 }
 
-func TestRecordingPager(t *testing.T) {
+func TestRecordingPagerShowsPageNumberAndNavigationLinks(t *testing.T) {
 	t.Parallel()
 	halfPage := strings.Repeat("a\n", recordingPageLines/2)
 	for from, want := range map[int]string{

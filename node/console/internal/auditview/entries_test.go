@@ -18,7 +18,7 @@ func decisionAt(second int, node, request, decision string) access.Record {
 	return r
 }
 
-func TestRefusalDoesNotHideAllowByAnotherNode(t *testing.T) {
+func TestDenyThenAllowByAnotherNodeAreSeparateRows(t *testing.T) {
 	t.Parallel()
 	allowed, refused := decisionAt(1, "a", "r", audit.Allow), decisionAt(1, "b", "r", audit.Deny)
 	if rows := Entries([]access.Record{refused, allowed}); len(rows) != 2 {

@@ -33,7 +33,7 @@ func parseLog(lines []string) (records []access.Record) {
 	return records
 }
 
-func TestFoldFollowUps(t *testing.T) {
+func TestFollowUpEventsAreGroupedUnderTheirCause(t *testing.T) {
 	t.Parallel()
 	const quarantine, exclude = "ana node.quarantine node=n1", "leader group.remove-members gone=n1 group=gossip"
 	tests := []struct {

@@ -54,7 +54,7 @@ func TestFormsNeverShowOrOverwritePrivateKey(t *testing.T) {
 	}
 }
 
-func TestFormsPlaceErrorsByField(t *testing.T) {
+func TestFormShowsEachErrorAtItsField(t *testing.T) {
 	t.Parallel()
 	group, secret := groupField("", nil), &formField{paths: "mysql.accounts."}
 	form := &configForm{Fields: []*formField{group, secret}}

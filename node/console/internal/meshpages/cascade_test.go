@@ -29,7 +29,7 @@ func (m stalledMesh) WaitRevision(context.Context, revision.Revision) (*state.Vi
 	return m.view, nil
 }
 
-func TestTimeoutReportsWhetherCascadeHasBegun(t *testing.T) {
+func TestKeyRevocationTimeoutReportsWhetherCascadeHasBegun(t *testing.T) {
 	t.Parallel()
 	for cascade, begun := range map[keyring.Cascade]bool{"": false, keyring.CascadeKeep: false,
 		keyring.CascadeKill: true} {

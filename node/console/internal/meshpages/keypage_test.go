@@ -125,7 +125,7 @@ func TestKeyPageShowsRevocationProgress(t *testing.T) {
 	}
 }
 
-func TestRolloutDoesNotCountAbsentNodes(t *testing.T) {
+func TestRevocationProgressExcludesExpiredPrivateNodes(t *testing.T) {
 	t.Parallel()
 	m := newFakeMesh(t, 4)
 	m.revoke("k-setup", 0)

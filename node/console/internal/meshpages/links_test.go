@@ -22,7 +22,7 @@ func (m *fakeMesh) cutLink() {
 	}}
 }
 
-func TestOverviewShowsLinksAsGrid(t *testing.T) {
+func TestOverviewShowsRegionConnectivityAsGrid(t *testing.T) {
 	t.Parallel()
 	m := newFakeMesh(t, 3)
 	m.cutLink()
@@ -43,7 +43,7 @@ func TestOverviewOfManyRegionsListsOnlyBrokenLinks(t *testing.T) {
 	m.omits("/", "71 ms")
 }
 
-func TestOverviewHasNoLinksFromOlderLeader(t *testing.T) {
+func TestOverviewShowsNoRegionLinkDataIfLeaderReportsNone(t *testing.T) {
 	t.Parallel()
 	newFakeMesh(t, 3).shows("/", "Links between regions No data")
 }

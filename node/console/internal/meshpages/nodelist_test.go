@@ -57,7 +57,7 @@ func TestLargeMeshOverviewShowsProblemsFirst(t *testing.T) {
 	}
 }
 
-func TestNodeListShowsDetails(t *testing.T) {
+func TestNodeListShowsStatusRolesAddressVersionAndKey(t *testing.T) {
 	t.Parallel()
 	m := newFakeMesh(t, 6)
 	m.silent["n-edge-004"], m.silent["n-edge-005"] = m.now.Add(-time.Hour), time.Time{}
@@ -71,7 +71,7 @@ func TestNodeListShowsDetails(t *testing.T) {
 		"ctl-1 leader in sync eu-west control proxy aggregator 10.0.1.1:7443 v0.7.0 setup just now")
 }
 
-func TestNodeListOfLargeMeshSharesOneListing(t *testing.T) {
+func TestLargeNodeListFetchesNodesOnceForAllPages(t *testing.T) {
 	t.Parallel()
 	m := newFakeMesh(t, 200)
 	m.silent["n-edge-200"] = m.now.Add(-time.Hour)
@@ -133,7 +133,7 @@ func TestAddNodePageUsesSelectedRegion(t *testing.T) {
 	m.shows("/add-node?region=nowhere", "--grant proxy --region us-east")
 }
 
-func TestMergedWarningNamesRegionsWithoutProxy(t *testing.T) {
+func TestOverviewNamesRegionsWithoutServingProxy(t *testing.T) {
 	t.Parallel()
 	r := requestWithManyNodes("/")
 	wantPage(t, "overview", overviewWith(r, &refusals{}), `No proxy serves us\. Users there may be unable to connect`)
@@ -144,7 +144,7 @@ func TestMergedWarningNamesRegionsWithoutProxy(t *testing.T) {
 	wantPage(t, "overview", overviewWith(r, &refusals{}), `Other proxies still serve their regions`)
 }
 
-func TestConsoleShowsPendingDepartureAndEndedSignIns(t *testing.T) {
+func TestConsoleShowsUpcomingNodeRemovalAndForcedSignIn(t *testing.T) {
 	t.Parallel()
 	r := requestWithManyNodes("/")
 	s := r.Status().Nodes[0]

@@ -38,7 +38,7 @@ func TestProblemTitleReflectsAllAffectedRoutes(t *testing.T) {
 	}
 }
 
-func TestPagesSelectWarningsByTheirObjects(t *testing.T) {
+func TestPagesShowOnlyWarningsThatAffectTheirObject(t *testing.T) {
 	t.Parallel()
 	const route, upstream = iapmeshv1.WarningKind_WARNING_KIND_ROUTE, iapmeshv1.WarningKind_WARNING_KIND_UPSTREAM
 	shared := health.RouteWarning([]string{"a", "b", "c", "d", "e"}, "no secret")

@@ -2,7 +2,7 @@ package meshpages
 
 import "testing"
 
-func TestIsOlder(t *testing.T) {
+func TestIsOlderComparesReleasesAndPseudoVersions(t *testing.T) {
 	t.Parallel()
 	const release07, main = "v0.6.1-0.20270104102834-52877b5f1152", "v0.7.1-0.20270105093000-0123456789ab"
 

@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-func TestGatewayErrorsLinkToAllConnections(t *testing.T) {
+func TestSSHErrorChartLinksToAuditSearchThatIncludesFailedLogins(t *testing.T) {
 	t.Parallel()
 	route := &resource.Route{SSH: &resource.SSH{}, Upstreams: []resource.Upstream{{URL: "ssh://build:22"}}}
 	series := &traffic.Series{Intervals: make([]traffic.Interval, 60)}

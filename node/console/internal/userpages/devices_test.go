@@ -34,7 +34,7 @@ func (s scannedSessions) ScanSessions(context.Context) (iter.Seq[*directory.Entr
 	return slices.Values(s.entries), nil
 }
 
-func TestDevicesCountSessionsFromEitherSource(t *testing.T) {
+func TestDeviceListCountsSessionsFromScanOrPaginatedAPI(t *testing.T) {
 	t.Parallel()
 	laptop := &iapmeshv1.Device{Authority: "laptops", Id: "C02XK1"}
 	users := []string{"okta/ana", "okta/bob"}

@@ -10,7 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/console/internal/web/webtest"
 )
 
-func TestUnblockExplainsOtherBlocksOfSameEmail(t *testing.T) {
+func TestUnblockWarnsOfOtherBlocksWithSameEmail(t *testing.T) {
 	t.Parallel()
 	who := &identity.Identity{Subject: "sso/new", Email: "dave@example.com"}
 	own := &keyring.Revocation{Kind: keyring.RevokeSubject, Value: who.Subject, Block: true}

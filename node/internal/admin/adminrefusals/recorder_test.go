@@ -87,7 +87,7 @@ func (f *fixture) wantRefusals(t *testing.T, subject string, recorded, counted u
 	}
 }
 
-func TestFloodIsCountedAndHidesNoOtherCaller(t *testing.T) {
+func TestRefusalFloodIsSummarizedWithoutDroppingOtherCallersRecords(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f, stop := start(t, true)
@@ -123,7 +123,7 @@ func TestFloodOfOneRPCDoesNotHideCallersOtherRPCs(t *testing.T) {
 	})
 }
 
-func TestRetriesWithARevokedProfileAreCounted(t *testing.T) {
+func TestRetriesWithRevokedProfileAreRecordedOnceAndThenCounted(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f, stop := start(t, true)
@@ -137,7 +137,7 @@ func TestRetriesWithARevokedProfileAreCounted(t *testing.T) {
 	})
 }
 
-func TestManyCallersCannotHideAnotherCaller(t *testing.T) {
+func TestRefusalIsRecordedDespiteFloodFromManyOtherCallers(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f, stop := start(t, true)

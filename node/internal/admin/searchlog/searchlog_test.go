@@ -19,7 +19,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestFilter(t *testing.T) {
+func TestFilterFormatsSearchRequestAsKeyValuePairs(t *testing.T) {
 	t.Parallel()
 	for want, req := range map[string]proto.Message{
 		"all":                       &iapmeshv1.FetchRequest{},

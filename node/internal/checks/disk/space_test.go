@@ -51,7 +51,7 @@ type growth struct {
 	gibPerHour float64
 }
 
-func TestDiskFullForecast(t *testing.T) {
+func TestWarnsWhenDiskIsNearlyFullOrForecastToFillWithinWeek(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		free    float64 // initial free space in GiB

@@ -14,7 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/checks/doctor"
 )
 
-func TestHostCertificateChainChecks(t *testing.T) {
+func TestIncompleteOrExpiringHostCertificateChainIsReported(t *testing.T) {
 	t.Parallel()
 	const day = 24 * time.Hour
 	now := time.Now()

@@ -15,7 +15,7 @@ import (
 // address that it sees.
 func meshAnswer(fields string) string { return `{"keys": [{"kid": "ours"}]` + fields + `}` }
 
-func TestClientAddress(t *testing.T) {
+func TestDiagnoseReportsLoadBalancerThatHidesClientAddress(t *testing.T) {
 	t.Parallel()
 	const public, private = "198.51.100.1", "10.0.0.9" // addresses of the load balancer; the node connects from 192.0.2.2:50000
 	direct := func(peer string) string { return fmt.Sprintf(`, "peer": %q`, peer) }
@@ -52,7 +52,7 @@ func TestClientAddress(t *testing.T) {
 	}
 }
 
-func TestPlainHTTP(t *testing.T) {
+func TestDiagnoseProbesPort80UnlessHSTSIsEnabled(t *testing.T) {
 	t.Parallel()
 	const dns, object = "198.51.100.1", " dns plain HTTP at 198.51.100.1:80"
 	for name, tc := range map[string]struct {
@@ -82,7 +82,7 @@ func TestPlainHTTP(t *testing.T) {
 	}
 }
 
-func TestConsoleNeedsAListener(t *testing.T) {
+func TestDiagnoseReportsConsoleHostsWithoutListener(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		w := newTestMesh(t, []string{"app.test"}, "eu/px")
 		w.view.Config.Settings.Console.Hosts = []string{"console.test"}
@@ -96,7 +96,7 @@ func TestConsoleNeedsAListener(t *testing.T) {
 	})
 }
 
-func TestConsoleAddressThatRefusesConnections(t *testing.T) {
+func TestConsoleCheckIsInconclusiveIfConnectionIsRefused(t *testing.T) {
 	t.Parallel()
 	const dns = "198.51.100.1"
 	for name, console := range map[string]port{"open": open, "refused": closed, "dropped": dropped} {
@@ -115,7 +115,7 @@ func TestConsoleAddressThatRefusesConnections(t *testing.T) {
 	}
 }
 
-func TestSelfCheckNeedsNoLeader(t *testing.T) {
+func TestDiagnoseIncludesWarningsFromNodeSelfCheck(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		w := newTestMesh(t, []string{"app.test"}, "eu/px")
 		w.nodes["px"].SelfCheck = func() []*iapmeshv1.Warning {

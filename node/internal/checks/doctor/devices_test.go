@@ -15,7 +15,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestProxiesTryTheDeviceURL(t *testing.T) {
+func TestProxiesCheckThatDeviceURLRequestsClientCertificate(t *testing.T) {
 	t.Parallel()
 	const covered = "example.com" // a host that the httptest certificate covers
 	asks := func() *tls.Config { return &tls.Config{ClientAuth: tls.RequestClientCert} }

@@ -26,7 +26,7 @@ func inBubble(t *testing.T, test func(*testing.T)) {
 	synctest.Test(t, test)
 }
 
-func TestEachRegionResolvesHostsItself(t *testing.T) {
+func TestDNSResolutionIsCheckedFromEachRegion(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		w := newTestMesh(t, []string{"app.test", "slow.test", "*.wild.test"}, "eu/px-1", "us/px-2")
 		w.nodes["px-2"].LookupHost = func(ctx context.Context, host string) ([]string, error) {
@@ -42,7 +42,7 @@ func TestEachRegionResolvesHostsItself(t *testing.T) {
 	})
 }
 
-func TestOldAndSilentNodesAreNotChecked(t *testing.T) {
+func TestOlderAndUnresponsiveNodesAreReportedAsNotChecked(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		w := newTestMesh(t, []string{"app.test"}, "us/old", "ap/silent", "eu/older", "eu/px")
 		w.nodes["old"], w.nodes["older"], w.hanging = nil, nil, "silent"
@@ -79,7 +79,7 @@ func TestConsoleHostsAreResolvedByControlNode(t *testing.T) {
 	})
 }
 
-func TestUpstreamReturning400IsNotChecked(t *testing.T) {
+func TestUpstreamCheckIsInconclusiveOnStatus400(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		w := newTestMesh(t, []string{"app.test"}, "eu/px")
 		// An HTTPS server responds to plain HTTP with status 400.
@@ -236,7 +236,7 @@ func TestPrivateNodeSkipsCertificateAndProviderChecks(t *testing.T) {
 	})
 }
 
-func TestChecksListAllTheirObjects(t *testing.T) {
+func TestCheckResultsListEveryAffectedRouteHostAndNode(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		w := newTestMesh(t, []string{"a.test", "b.test", "c.test", "d.test", "e.test"}, "eu/px", "us/far")
 		for _, name := range []string{"px", "far"} {

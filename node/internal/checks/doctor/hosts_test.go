@@ -133,7 +133,7 @@ func TestConsoleNeedsNoCertificateForOtherNodesHosts(t *testing.T) {
 	}
 }
 
-func TestBehindLoadBalancerOnlyExpiryIsFinding(t *testing.T) {
+func TestBehindLoadBalancerOnlyExpiringCertificatesAreFindings(t *testing.T) {
 	t.Parallel()
 	view := newTestMesh(t, []string{"ends.test"}, "eu/px").view
 	view.Config.Settings.TrustedProxies = []string{"192.0.2.0/24"}
@@ -147,7 +147,7 @@ func TestBehindLoadBalancerOnlyExpiryIsFinding(t *testing.T) {
 
 // Failing runs for every node report, so it must be cheap. The test is not parallel, because it counts the
 // allocations of the whole process.
-func TestCertificateWithManyHostsIsProcessedOnce(t *testing.T) {
+func TestCertificateCheckBoundsAllocationsWithManyHosts(t *testing.T) {
 	var names []string
 	for i := range 200 {
 		names = append(names, "h"+strconv.Itoa(i)+".test")
@@ -174,7 +174,7 @@ func (i acmeCerts) Shown(name string) (*tls.Certificate, string) {
 	return c, ""
 }
 
-func TestProxiesWithConsoleCertificateAreNamed(t *testing.T) {
+func TestDiagnoseListsProxiesWhoseCertificateCoversConsoleHost(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		w := newTestMesh(t, nil, "eu/file", "eu/acme", "eu/other")
 		w.view.Config.Settings.Console.Hosts = []string{"console.admin.test"}

@@ -139,7 +139,7 @@ func TestListenerPortsAreCheckedFromOtherNodes(t *testing.T) {
 	}
 }
 
-func TestClosedPortWarnsUntilItOpens(t *testing.T) {
+func TestClosedPortWarningPersistsUntilPortOpens(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		const users = "192.0.2.2:443"

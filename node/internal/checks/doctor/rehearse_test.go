@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-func TestSlowRehearsalDoesNotHideOtherChecks(t *testing.T) {
+func TestSlowRestartDryRunDoesNotSuppressOtherCheckResults(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		w := newTestMesh(t, []string{"app.test"}, "eu/px")
 		w.nodes["px"].Rehearse = func(ctx context.Context) []string {

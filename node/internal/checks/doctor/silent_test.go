@@ -43,7 +43,7 @@ func withDeadProxies(t *testing.T, dead int, markedSilent bool) (checks []string
 	return w.diagnose(), int(dials.Load())
 }
 
-func TestChecksDoNotGrowWithDeadProxies(t *testing.T) {
+func TestManyDeadProxiesAreSummarizedInOneCheckResult(t *testing.T) {
 	t.Parallel()
 	few, tried := withDeadProxies(t, health.MaxOfKind, true)
 	if tried != health.MaxOfKind || countWithPrefix(few, "FINDING nodes node dead-") != health.MaxOfKind {

@@ -25,7 +25,7 @@ func TestForwardingLoopIsAFinding(t *testing.T) {
 	}
 }
 
-func TestRefusedClientAddressIsNotChecked(t *testing.T) {
+func TestUpstreamCheckIsInconclusiveIfClientAddressIsRefused(t *testing.T) {
 	t.Parallel()
 
 	got := judgeUpstream(t.Context(), &proxy.Target{}, http.StatusForbidden, healthcheck.ErrClientRefused)

@@ -66,7 +66,7 @@ func watchFile(t *testing.T, use expiry.Use, forHost bool) func(string, time.Dur
 	}
 }
 
-func TestCABundleExpiryWarnings(t *testing.T) {
+func TestExpiringCAInBundleWarnsUnlessItHasSuccessor(t *testing.T) {
 	t.Parallel()
 	var roots string
 	for i := range 20 {
@@ -96,7 +96,7 @@ func TestCABundleExpiryWarnings(t *testing.T) {
 	}
 }
 
-func TestPresentedCertificateExpiryWarnings(t *testing.T) {
+func TestExpiringClientOrServerCertificateChainCausesWarning(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		use         expiry.Use
@@ -136,7 +136,7 @@ func TestRenewedCertificateWarnsOnlyWhenOverdue(t *testing.T) {
 	}
 }
 
-func TestFileReadAtStartWarnsUntilRestart(t *testing.T) {
+func TestExpiryWarningForFileLoadedAtStartupPersistsUntilRestart(t *testing.T) {
 	t.Parallel()
 	check := watchFile(t, expiry.TrustedAtStart, false)
 	expect(t, check(cert("a", day), 0), soon+"restart the node")
@@ -167,7 +167,7 @@ func samlProvider(attributes string, left time.Duration) string {
 			`Binding="urn:oasis:names:tc:SAML:2.0:bindings:HTTP-Redirect"/></IDPSSODescriptor></EntityDescriptor>`)
 }
 
-func TestSAMLMetadataExpiryWarnings(t *testing.T) {
+func TestExpiringSAMLMetadataOrSigningCertificateCausesWarning(t *testing.T) {
 	t.Parallel()
 	until := func(left time.Duration) string {
 		return `validUntil="` + time.Now().Add(left).UTC().Format(time.RFC3339) + `"`
@@ -187,7 +187,7 @@ func TestSAMLMetadataExpiryWarnings(t *testing.T) {
 	}
 }
 
-func TestWarningsDoNotGrowWithRoutes(t *testing.T) {
+func TestExpiryWarningsForManyRoutesAreCappedAt20(t *testing.T) {
 	t.Parallel()
 	var shared, separate string
 	ca := cert("shared", day)
@@ -207,7 +207,7 @@ func TestWarningsDoNotGrowWithRoutes(t *testing.T) {
 	}
 }
 
-func TestApplyWarnsAboutChangedResources(t *testing.T) {
+func TestApplyWarnsOfExpiryOnlyForChangedResources(t *testing.T) {
 	t.Parallel()
 	v := viewOf(t, route("new", fmt.Sprintf("ca: %q", cert("a", day)))+
 		route("old", fmt.Sprintf("ca: %q", cert("b", day))), keyring.Contents{})
@@ -260,7 +260,7 @@ func TestCertificatesInUsedSecretsWarnOfExpiry(t *testing.T) {
 	}
 }
 
-func TestStoredCertificateWarnsOnlyAboutItsChain(t *testing.T) {
+func TestStoredCertificateWarnsOfIssuerExpiryButNotLeafExpiry(t *testing.T) {
 	t.Parallel()
 	secret := &keyring.Secret{}
 	v := viewOf(t, "", keyring.Contents{

@@ -81,7 +81,7 @@ func (c *collector) add(f field, value string, parse func([]byte) []*x509.Certif
 	c.fields = append(c.fields, f)
 }
 
-// addResource lists every field of a resource that holds certificates. TestEveryCertificateFieldGetsAWarning
+// addResource lists every field of a resource that holds certificates. TestEveryCertificateFieldWarnsOfExpiry
 // in package node fails if one is missing.
 func (c *collector) addResource(spec resource.Spec) {
 	at := func(name, effect string) field {

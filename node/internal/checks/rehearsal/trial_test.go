@@ -64,7 +64,7 @@ func (d *dependency) after(pass time.Duration, change func()) (warning string, a
 	return d.Warning().GetText(), len(d.attempts)
 }
 
-func TestTrialSchedule(t *testing.T) {
+func TestTrialRunsDailyAndRetriesFailuresWithBackoff(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		d, nothing := startTrial(t, 3, true), func() {}
@@ -101,7 +101,7 @@ func TestTrialSchedule(t *testing.T) {
 	})
 }
 
-func TestLargeFleetSpreadsItsAttempts(t *testing.T) {
+func TestTrialAttemptsAreStaggeredAcrossLargeFleet(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		// On average, 32 nodes make an attempt in one round. The chance of more than 100 is below one in 10^18.

@@ -19,7 +19,7 @@ func allow(rules ...string) string {
 
 func when(condition string) string { return `"cedar":"permit (...)\nwhen { ` + condition + ` };"` }
 
-func TestRestoredFields(t *testing.T) {
+func TestDetectsFieldsRevertedToTheirPreviousValue(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct{ last, current, next, want string }{
 		"scalar":         {`"a":1,"b":1`, `"a":2,"b":1`, `"a":1,"b":2`, "a"},

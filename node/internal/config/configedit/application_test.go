@@ -86,7 +86,7 @@ func TestFormsAcceptSameInputAsSetupCommand(t *testing.T) {
 	})
 }
 
-func TestNewRouteCompletesTheUpstream(t *testing.T) {
+func TestNewRouteAddsDefaultSchemeAndPortToUpstream(t *testing.T) {
 	t.Parallel()
 	config := compile(t, "[]")
 
@@ -115,7 +115,7 @@ func TestNewRouteCompletesTheUpstream(t *testing.T) {
 	}
 }
 
-func TestNewRouteSendsUsernameAndGroups(t *testing.T) {
+func TestNewRouteConfiguresUsernameAndGroupsHeaders(t *testing.T) {
 	t.Parallel()
 	form := webApplication("everyone")
 	form.UsernameHeader, form.GroupsHeader = "Remote-User", "Remote-Groups"

@@ -147,7 +147,7 @@ func TestRequirementOverridesBroaderRules(t *testing.T) {
 	}
 }
 
-func TestRequireRefusesIneffectivePathsAndForeignPolicies(t *testing.T) {
+func TestRequireRejectsIneffectivePathsAndPolicyNameConflicts(t *testing.T) {
 	t.Parallel()
 	config := compile(t, "[]", permit("wiki-require-mfa", ""))
 	for _, tc := range []struct{ route, path, want string }{

@@ -52,7 +52,7 @@ func TestFormsAcceptEmailAddressesAndUserIDs(t *testing.T) {
 	}
 }
 
-func TestEveryoneIsRefusedIfAnyProviderIsOpen(t *testing.T) {
+func TestAllowingEveryoneIsRefusedIfProviderHasOpenSignUp(t *testing.T) {
 	t.Parallel()
 	config := compile(t, "[]", &resource.IdentityProvider{Kind: "IdentityProvider", Name: "hub", Preset: "github",
 		OIDC: resource.OIDC{ClientID: "mesh", ClientSecret: resource.SecretRef{Secret: "hub"}}})

@@ -79,7 +79,7 @@ func route(name, host string) string {
 		name, host)
 }
 
-func TestFindings(t *testing.T) {
+func TestFindingsReportNewHostsWithoutCertificate(t *testing.T) {
 	t.Parallel()
 	const (
 		stored = "certificates: [{secret: apps}]\n"
@@ -150,7 +150,7 @@ func TestFindings(t *testing.T) {
 	}
 }
 
-func TestFindingsAreLimited(t *testing.T) {
+func TestUncoveredHostFindingsAreCappedAt20(t *testing.T) {
 	t.Parallel()
 	var routes strings.Builder
 	for i := range 25 {

@@ -16,7 +16,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestDryRunWarnsAboutUncoveredHost(t *testing.T) {
+func TestDryRunWarnsAboutHostWithoutCertificate(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 

@@ -1,5 +1,5 @@
 // Package crossroute detects the expected effects that a change to one route has on other routes, so that the
-// preview can report them. TestRouteChangesAreIsolated, in package integration, searches for unreported
+// preview can report them. TestChangingOneRouteDoesNotDisruptOtherRoutes, in package integration, searches for unreported
 // effects. Package stalegroups handles the effects of naming a group.
 package crossroute
 

@@ -41,7 +41,7 @@ func compile(routes string) (*resource.Configuration, error) {
 	return resource.Compile(must.Get(resource.Parse("mesh.yaml", []byte(yaml))), nil)
 }
 
-func TestFindings(t *testing.T) {
+func TestFindingsReportOtherRoutesAffectedByAssertionChange(t *testing.T) {
 	t.Parallel()
 	roles, features := []keyring.Role{keyring.RoleProxy}, feature.All().Names()
 	scoped := func(selector string, private bool) keyring.Node {
@@ -101,7 +101,7 @@ func TestFindings(t *testing.T) {
 	}
 }
 
-func TestOnlyOtherApplicationsCanSetAnAssertionHeader(t *testing.T) {
+func TestStaticHeaderCannotOverrideAssertionOfSameApplication(t *testing.T) {
 	t.Parallel()
 	for _, routes := range []string{
 		shop(own + signed + static), shop(signed + static),

@@ -42,7 +42,7 @@ func (s scenario) check(t *testing.T, c impact.Change, before string) {
 	}
 }
 
-func TestFindingsForAdminRoleChanges(t *testing.T) {
+func TestFindingsReportWhoGainsOrLosesAdminRole(t *testing.T) {
 	t.Parallel()
 	c := impact.Change{Keyring: new(keyring.Snapshot), Caller: "corp/1",
 		Session: &iapmeshv1.AdminSession{Subject: "corp/1", Groups: []string{"corp/platform"}},
@@ -92,7 +92,7 @@ func TestFindingsForAdminRoleChanges(t *testing.T) {
 	})
 }
 
-func TestFindingsForZoneEditorChanges(t *testing.T) {
+func TestFindingsReportWhoGainsOrLosesZoneEditorRole(t *testing.T) {
 	t.Parallel()
 	c := impact.Change{Keyring: new(keyring.Snapshot), Users: []identity.Identity{
 		{Subject: "corp/1", Email: "olga@example.com", Groups: []string{"corp/platform", "corp/eng"}},
@@ -118,7 +118,7 @@ func TestFindingsForZoneEditorChanges(t *testing.T) {
 	}
 }
 
-func TestFindingsForStrandedKeysAndLiteralCredentials(t *testing.T) {
+func TestFindingsReportKeysThatLoseAccessAndPlaintextCredentials(t *testing.T) {
 	t.Parallel()
 	route := func(name, more string) string {
 		return "---\n{kind: Route, name: " + name + ", hosts: [" + name + ".example.com], " +

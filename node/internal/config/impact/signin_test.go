@@ -9,7 +9,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestFindingsForAdminSignInChanges(t *testing.T) {
+func TestFindingsReportChangesThatAffectAdminSignIn(t *testing.T) {
 	t.Parallel()
 	c := impact.Change{Keyring: new(keyring.Snapshot)}
 	before := strings.Replace(people, "oidc:", "preset: okta, oidc:", 1) +
@@ -45,7 +45,7 @@ const withApp = people + `---
 {kind: Route, name: app, hosts: [app.example.com], identity_providers: [corp], answer: {status: 200},
  allow: [{authenticated: true}]}`
 
-func TestFindingForProviderBehindItsOwnSignIn(t *testing.T) {
+func TestFindingsReportRouteThatPutsIdentityProviderBehindSignIn(t *testing.T) {
 	t.Parallel()
 	c := impact.Change{Keyring: new(keyring.Snapshot)}
 

@@ -6,7 +6,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/config/routetext"
 )
 
-func TestRequirementDescribesOnlyWholePolicies(t *testing.T) {
+func TestRequirementDescribesPolicyOnlyIfAllConditionsAreRecognized(t *testing.T) {
 	t.Parallel()
 	const (
 		path   = `when { context.http.under.contains("/admin") }`

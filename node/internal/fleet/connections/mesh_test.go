@@ -214,7 +214,7 @@ func testListSanitizesAndTruncates(t *testing.T) {
 	}
 }
 
-func TestEndConnection(t *testing.T) {
+func TestEndConnectionResolvesIDAndAuditsBeforeClosing(t *testing.T) {
 	t.Parallel()
 	all := []string{"record connection.end by admin/eve: why", "near admin/eve later=true", "far admin/eve later=false",
 		"near admin/eve later=false"}

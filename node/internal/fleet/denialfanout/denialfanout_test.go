@@ -29,7 +29,7 @@ func region(name string, size int) (nodes []*keyring.Node, names []string) {
 	return nodes, names
 }
 
-func TestDeadRegionDoesNotStarveOthers(t *testing.T) {
+func TestDeadRegionDoesNotBlockDenialDeliveryToOtherRegions(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		dead, _ := region("dead", 3000)
@@ -75,7 +75,7 @@ func TestDeadRegionDoesNotStarveOthers(t *testing.T) {
 	})
 }
 
-func TestUnreachedNodesHaveReasons(t *testing.T) {
+func TestEachUnreachedNodeIsReportedWithReason(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		eu, _ := region("eu", 5)
@@ -110,7 +110,7 @@ func TestUnreachedNodesHaveReasons(t *testing.T) {
 	})
 }
 
-func TestGossipDoesNotReplaceDirectConfirmation(t *testing.T) {
+func TestDenialIsSentDirectlyEvenToNodesReachableByGossip(t *testing.T) {
 	t.Parallel()
 	eu, members := region("eu", 1000)
 	var calls atomic.Int32

@@ -16,7 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/fleet/fanout"
 )
 
-func TestSilentNodesDoNotDelayOthers(t *testing.T) {
+func TestUnresponsiveNodesDoNotDelayCallsToLiveNodes(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		var nodes []*keyring.Node

@@ -111,7 +111,7 @@ func describe(s *links.Survey) (lines []string) {
 	return lines
 }
 
-func TestSurvey(t *testing.T) {
+func TestSurveyReportsLatencyAndBrokenLinksBetweenRegions(t *testing.T) {
 	t.Parallel()
 	const (
 		oregonToTokyo, tokyoToOregon = "oregon-1>tokyo-1", "tokyo-1>oregon-1"
@@ -237,7 +237,7 @@ func TestRegionOfOlderNodesIsListedAsNoData(t *testing.T) {
 	}
 }
 
-func TestSymptomWarningsAreAttributedToCutLink(t *testing.T) {
+func TestWarningsCausedByBrokenLinkNameItAsCause(t *testing.T) {
 	t.Parallel()
 	m := newMesh("oregon-0", "tokyo-0")
 	m.run(time.Minute, "oregon-0!tokyo-0")
@@ -304,7 +304,7 @@ func TestReportsAndStatusAreBoundedWith200Regions(t *testing.T) {
 
 // Dials to the proxies of a blocked region start to fail one after another, so the newest failures have not
 // lasted long enough to count. The survey must still find the cut from the oldest failure.
-func TestCutIsFoundAmongManyFailingProxies(t *testing.T) {
+func TestBrokenLinkIsDetectedAmongManyFailingProxies(t *testing.T) {
 	t.Parallel()
 	var names, dials []string
 	for i := 1; i <= 40; i++ {

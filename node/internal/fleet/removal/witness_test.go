@@ -81,7 +81,7 @@ func TestRemovedProxyIsReportedUntilItStopsServing(t *testing.T) {
 	f.want("after it has stopped", nil, nil)
 }
 
-func TestForgedAndOfflineRequestsAreIgnored(t *testing.T) {
+func TestInvalidMembershipStatusRequestsAreIgnored(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, keyring.RoleProxy)
 	f.proxy.State = keyring.NodeRevoked
@@ -108,7 +108,7 @@ func TestControlNodeRelaysConfirmationUntilItIsCommitted(t *testing.T) {
 	f.want("after the commit", map[string]bool{"n-proxy": true}, nil)
 }
 
-func TestGossipListIsLimitedToRemovedProxies(t *testing.T) {
+func TestReportListsOnlyRemovedProxiesStillAliveInGossip(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, keyring.RoleProxy)
 	alive := map[string]bool{"n-proxy": true, "n-self": true, "n-unknown": true}

@@ -39,7 +39,7 @@ func reader(histories map[string]routes, nodes ...*keyring.Node) traffic.Reader 
 	return traffic.Reader{Ask: ask, Nodes: nodes, Window: traffic.Window{Until: at(59)}}
 }
 
-func TestHistoryKeepsAnHourAndADay(t *testing.T) {
+func TestHistoryCountsRequestsForLastHourAndLastDay(t *testing.T) {
 	t.Parallel()
 	h := new(traffic.History)
 	for minute := -3 * 24 * 60; minute < 50; minute++ { // the ring's last ten slots still hold counts from earlier, which must be ignored
@@ -55,7 +55,7 @@ func TestHistoryKeepsAnHourAndADay(t *testing.T) {
 	}
 }
 
-func TestRegionsAndQuantilesAddUp(t *testing.T) {
+func TestRequestCountsAndLatencyQuantilesAreAggregatedAcrossRegions(t *testing.T) {
 	t.Parallel()
 	eu, us := new(traffic.History), new(traffic.History)
 	r := reader(map[string]routes{"a": {"wiki": eu}, "b": {"wiki": us, "deleted": us}},

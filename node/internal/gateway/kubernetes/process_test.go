@@ -197,7 +197,7 @@ func FuzzOutput(f *testing.F) {
 	})
 }
 
-func TestOnlyReadableProtocolsAreOffered(t *testing.T) {
+func TestOnlyRecordableStreamProtocolsAreOffered(t *testing.T) {
 	t.Parallel()
 	const name = protocolHeader
 	h := http.Header{name: {"v4.base64.channel.k8s.io, v5.channel.k8s.io", "v4.channel.k8s.io"},

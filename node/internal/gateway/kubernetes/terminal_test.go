@@ -22,7 +22,7 @@ func (k *kubectl) Write(b []byte) (int, error) { return k.got.Write(b) }
 
 func resizeFrame() []byte { return masked(0x82, []byte("\x04"+`{"Width":80,"Height":24}`)) }
 
-func TestSayInsertsLineBetweenMessages(t *testing.T) {
+func TestNoticeIsInsertedIntoTerminalOutputAtMessageBoundary(t *testing.T) {
 	t.Parallel()
 	first := slices.Concat(frame(0x02, []byte("\x01one ")), frame(0x89, nil), frame(0x80, bytes.Repeat([]byte("x"), 200)))
 	second := frame(0x82, []byte("\x01two"))
@@ -51,7 +51,7 @@ func TestSayInsertsLineBetweenMessages(t *testing.T) {
 	}
 }
 
-func TestSayWaitsUntilOutputIsKnownToBeTerminal(t *testing.T) {
+func TestNoticeIsDelayedUntilOutputIsKnownToBeTerminal(t *testing.T) {
 	t.Parallel()
 	user, output := &kubectl{sends: masked(0x82, []byte("\x00keys"))}, frame(0x82, []byte("\x01data"))
 	terminal := kubernetes.NewTerminal(user, nil)

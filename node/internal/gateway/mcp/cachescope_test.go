@@ -13,7 +13,7 @@ func readRequest(headers ...string) *http.Request {
 	return request("POST", message("resources/read", `{"uri":"file:///a"}`), headers...)
 }
 
-func TestCacheScopeBecomesPrivate(t *testing.T) {
+func TestPublicCacheScopeIsRewrittenToPrivate(t *testing.T) {
 	t.Parallel()
 	const result = `{"id":7,"result":{"contents":[{"cacheScope":"public","text":"\"cacheScope\":\"public\""}],` +
 		`"cacheScope":SCOPE,"ttlMs":9}}`

@@ -76,7 +76,7 @@ func refused() []string {
 	return out
 }
 
-func TestParse(t *testing.T) {
+func TestParseExtractsToolNameAndRejectsInvalidMessages(t *testing.T) {
 	t.Parallel()
 	for body, tool := range accepted() {
 		if c, err := mcp.Parse([]byte(body)); err != nil || c.Tool != tool {

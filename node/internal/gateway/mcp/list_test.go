@@ -53,7 +53,7 @@ func TestFilterAppliesToListsResumptionsAndSessions(t *testing.T) {
 	}
 }
 
-func TestFilterEvents(t *testing.T) {
+func TestFilterRemovesDeniedToolsFromServerSentEvents(t *testing.T) {
 	t.Parallel()
 	first, second, _ := strings.Cut(fullList, ",")
 	other := "data: {\"result\":{\"content\":{\"tools\":\ndata: [{\"name\":\"drop\"}]}}}\n\n"

@@ -68,7 +68,7 @@ func TestObjectNamesPromptOrResourceWithoutSecrets(t *testing.T) {
 	}
 }
 
-func TestResumable(t *testing.T) {
+func TestStreamIsResumableOnlyWithEventIDAndOlderProtocol(t *testing.T) {
 	t.Parallel()
 	for _, tc := range []struct {
 		revision, events string

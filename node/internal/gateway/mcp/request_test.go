@@ -23,7 +23,7 @@ func request(method, body string, headers ...string) *http.Request {
 	return r
 }
 
-func TestReadChecksTheHeaders(t *testing.T) {
+func TestReadRejectsMismatchedOrUnsupportedHeaders(t *testing.T) {
 	t.Parallel()
 	call := message("tools/call", `{"name":"größe"}`)
 	post := func(headers ...string) *http.Request { return request("POST", call, headers...) }
@@ -73,7 +73,7 @@ func (e *endless) Read(p []byte) (int, error) {
 	return len(p), nil
 }
 
-func TestReadStopsAtTheLimit(t *testing.T) {
+func TestReadRejectsBodyOverSizeLimit(t *testing.T) {
 	t.Parallel()
 	const limit = 100 << 10
 	for length, want := range map[int64]int{limit + 1: 0, -1: limit + 1} {

@@ -75,7 +75,7 @@ func wantKills(t *testing.T, f *fakeServer, want ...string) {
 	}
 }
 
-func TestKillReachesTheRightServer(t *testing.T) {
+func TestKillIsRoutedToServerOfTargetConnection(t *testing.T) {
 	t.Parallel()
 	for command, want := range map[string]string{
 		query("KILL QUERY 4711"):                       "KILL QUERY 4711",
@@ -144,7 +144,7 @@ func TestUndeliveredKillIsAnError(t *testing.T) {
 	}
 }
 
-func TestKillChoosesAmongEqualIDs(t *testing.T) {
+func TestKillDisambiguatesSameConnectionIDOnTwoServers(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		twin   func(*proxiedConn)
@@ -174,7 +174,7 @@ func TestKillChoosesAmongEqualIDs(t *testing.T) {
 	}
 }
 
-func TestKillOfAClosedConnectionSparesOtherServers(t *testing.T) {
+func TestKillOfClosedConnectionIsNotSentToOtherServers(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		target := withRunningQuery(t, &fakeServer{name: "a"})
 		target.user.conn.Close()
@@ -194,7 +194,7 @@ func TestKillOfAnUnknownIDGoesToTheSendersServer(t *testing.T) {
 	})
 }
 
-func TestKillAtAnotherProxy(t *testing.T) {
+func TestKillReachesConnectionOnAnotherProxy(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		a, b := twoServers()
@@ -214,7 +214,7 @@ func TestKillAtAnotherProxy(t *testing.T) {
 	})
 }
 
-func TestKillOfUnknownIDWhileAnotherProxyIsUnreachable(t *testing.T) {
+func TestKillOfUnknownIDFailsIfAmbiguousWhileProxyIsUnreachable(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		l := loggedIn(t, classic, func(l *proxiedConn) {
 			l.gateway.AskOthers = func(context.Context, string, string, []byte) (map[string][]byte, bool) {
@@ -234,7 +234,7 @@ func TestKillOfUnknownIDWhileAnotherProxyIsUnreachable(t *testing.T) {
 	})
 }
 
-func TestKillDropsAHeldStatement(t *testing.T) {
+func TestKillDiscardsStatementNotYetForwarded(t *testing.T) {
 	t.Parallel()
 	large := query("UPDATE t SET v = '" + strings.Repeat("a", 1<<20) + "'")
 	interrupted := packets(1, string(mysqlwire.Interrupted.With("Query execution was interrupted").Payload()))
@@ -423,7 +423,7 @@ func TestKillDoesNotSendAnotherUpstreamsPassword(t *testing.T) {
 	})
 }
 
-func TestKillDropsAHeldMaskedStatement(t *testing.T) {
+func TestKillDiscardsMaskedStatementNotYetForwarded(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		l := loggedIn(t, classic)
 		l.budgetWait.Store(int64(time.Hour))

@@ -34,7 +34,7 @@ func (c *resetConn) Write(p []byte) (int, error) {
 	return c.Conn.Write(p)
 }
 
-func TestServerDisconnectAddsNoError(t *testing.T) {
+func TestServerDisconnectIsRelayedWithoutExtraErrorPacket(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		command, lastWords string

@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/proxying/gate"
 )
 
-func TestIdleTimeout(t *testing.T) {
+func TestIdleConnectionIsClosedAfterTimeout(t *testing.T) {
 	t.Parallel()
 	const timeout = 15 * time.Minute
 	for name, activity := range map[string]func(*proxiedConn){

@@ -8,7 +8,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 )
 
-func TestMaskedStatement(t *testing.T) {
+func TestMaskedStatementIsRecordedWithSeparateFullTextEvent(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		const (
 			sql    = "ALTER USER a IDENTIFED BY 'secret'; DROP TABLE t"
@@ -25,7 +25,7 @@ func TestMaskedStatement(t *testing.T) {
 	})
 }
 
-func TestMaskedPreparedStatement(t *testing.T) {
+func TestPreparedStatementIsMaskedInPrepareAndExecuteEvents(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		const sql, masked = "/* c */ SET PASSWORD = 'secret'", "|true|/* c */ SET PASSWORD = '********'|"
 		l := loggedIn(t, classic)
@@ -41,7 +41,7 @@ func TestMaskedPreparedStatement(t *testing.T) {
 	})
 }
 
-func TestLongMaskedStatement(t *testing.T) {
+func TestLongStatementIsMaskedWithoutTruncation(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		sql := "SET PASSWORD = '" + strings.Repeat("secret ", 50_000) + "';" + strings.Repeat(" DO 1;", 2000) +
 			"DROP TABLE t"

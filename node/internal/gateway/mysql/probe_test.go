@@ -78,7 +78,7 @@ func TestProbeExplainsLoginFailures(t *testing.T) {
 	}
 }
 
-func TestUnverifiedServerGetsADeclinedLogin(t *testing.T) {
+func TestProbeSendsPlaceholderLoginToUnverifiedServer(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		server, roots := certificateFor(t, "db")
 		cache, refuses := tls.NewLRUClientSessionCache(1), errors.New("refused")
@@ -109,7 +109,7 @@ func TestUnverifiedServerGetsADeclinedLogin(t *testing.T) {
 	})
 }
 
-func TestAbortedHandshakesStayBelowTheLimit(t *testing.T) {
+func TestAbortedHandshakesStayBelowMaxConnectErrors(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		server, roots := certificateFor(t, "db")
 		server.MaxVersion = tls.VersionTLS12
@@ -135,7 +135,7 @@ func TestAbortedHandshakesStayBelowTheLimit(t *testing.T) {
 	})
 }
 
-func TestLoginsThatFailTogetherCauseAShortPause(t *testing.T) {
+func TestBurstOfAbortedLoginsBrieflyPausesNewLogins(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		g := &mysql.Gateway{}
 		var pool []*proxiedConn
@@ -160,7 +160,7 @@ func TestLoginsThatFailTogetherCauseAShortPause(t *testing.T) {
 	})
 }
 
-func TestIdentityQueryLeavesNoWarning(t *testing.T) {
+func TestIdentityQueryClearsItsSQLWarning(t *testing.T) {
 	t.Parallel()
 	for capabilities, warning := range map[mysqlwire.Capabilities]string{
 		classic:              "\xfe\x01\x00\x02\x00",

@@ -152,7 +152,7 @@ func TestInvalidPacketEndsConnectionWithError(t *testing.T) {
 	}
 }
 
-func TestLongCommandsCountAgainstTheUsersMemory(t *testing.T) {
+func TestLongCommandsCountAgainstUsersMemoryLimit(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		l := loggedIn(t, classic)
 		l.stream.Quota.Add(253 << 20)

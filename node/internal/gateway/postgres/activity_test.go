@@ -56,7 +56,7 @@ func TestIdleTimeoutIgnoresKeepAlives(t *testing.T) {
 	})
 }
 
-func TestIdleTimeoutWaitsForStatements(t *testing.T) {
+func TestIdleTimeoutDoesNotFireWhileStatementRuns(t *testing.T) {
 	t.Parallel()
 	extended, done := parse("", "SELECT 1")+bind("", "")+execute(""), complete("SELECT 1")
 	executed, long := parsed+bound+done, query("SELECT '"+strings.Repeat("a", 4<<10)+"'")

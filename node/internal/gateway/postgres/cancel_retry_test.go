@@ -32,7 +32,7 @@ type otherAddress struct{ net.Conn }
 
 func (otherAddress) RemoteAddr() net.Addr { return &net.TCPAddr{IP: net.IPv4(127, 0, 0, 2)} }
 
-func TestCancelDelivery(t *testing.T) {
+func TestCancelIsSentToStatementsServerAndRetriedUntilEffective(t *testing.T) {
 	t.Parallel()
 	running := func(h *harness) {
 		h.dials.Store(1)
@@ -150,7 +150,7 @@ func (c *resetConn) Write(p []byte) (int, error) {
 	return c.Conn.Write(p)
 }
 
-func TestServerDisconnectAddsNoError(t *testing.T) {
+func TestServerDisconnectIsRelayedWithoutExtraErrorResponse(t *testing.T) {
 	t.Parallel()
 	for name, c := range map[string]struct {
 		request, lastWords string

@@ -90,7 +90,7 @@ func TestCancelFailsStatementsHeldInGateway(t *testing.T) {
 	}
 }
 
-func TestCancelOfHeldStatement(t *testing.T) {
+func TestCancelOfUnforwardedStatementReturnsQueryCanceledError(t *testing.T) {
 	t.Parallel()
 	held := func(h *harness, messages ...string) (resume func()) {
 		resume = h.logsIn().stallsDisk()

@@ -62,7 +62,7 @@ func TestEndReportsWhetherStatementStopped(t *testing.T) {
 	}
 }
 
-func TestPipelineAtDatabaseIsResetBeforeCancel(t *testing.T) {
+func TestConnectionWithPipelinedQueriesIsResetBeforeCancel(t *testing.T) {
 	t.Parallel()
 	run(t, "two queries", func(h *harness) {
 		server := &resettable{Conn: h.stream.Server}

@@ -2,7 +2,7 @@ package postgres_test
 
 import "testing"
 
-func TestMaskedStatements(t *testing.T) {
+func TestMaskedStatementIsRecordedWithSeparateFullTextEvent(t *testing.T) {
 	t.Parallel()
 	const (
 		sql    = "ALTER ROLE a PASSWORD $$secret$$; DROP TABLE t"

@@ -14,7 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/proxying/gate"
 )
 
-func TestLogin(t *testing.T) {
+func TestLoginInjectsDatabasePasswordAndReportsFailures(t *testing.T) {
 	t.Parallel()
 	run(t, "the database gets the password, and the user does not", func(h *harness) {
 		h.serve().user.sends(firstMessage(tlsCode, ""))
@@ -86,7 +86,7 @@ func TestPGEnvironmentVariablesAreIgnored(t *testing.T) {
 	})
 }
 
-func TestProtocolVersionNegotiation(t *testing.T) {
+func TestProtocolIsNegotiatedDownToSupportedVersionAndOptions(t *testing.T) {
 	t.Parallel()
 	negotiate := func(minor int) string { return msg('v', u32(3<<16|minor)+u32(0)) }
 	for name, c := range map[string]struct {

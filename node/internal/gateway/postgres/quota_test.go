@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/proxying/gate"
 )
 
-func TestLongStatementsCountAgainstTheUsersLimit(t *testing.T) {
+func TestLongStatementsCountAgainstUsersMemoryLimit(t *testing.T) {
 	t.Parallel()
 	run(t, "3 MiB are left", func(h *harness) {
 		others, _ := h.stream.Quota.Another() // cannot fail, because there is only one other connection

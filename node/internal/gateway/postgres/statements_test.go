@@ -139,7 +139,7 @@ func TestStatementAfterFailedCopyIsNotRecordedAsSkipped(t *testing.T) {
 	})
 }
 
-func TestLongMessages(t *testing.T) {
+func TestLongSQLIsRecordedWholeAndLongParametersAreTruncated(t *testing.T) {
 	t.Parallel()
 	run(t, "a text is recorded whole", func(h *harness) {
 		sql := strings.Repeat("€", 30_000) + "; DROP TABLE t"

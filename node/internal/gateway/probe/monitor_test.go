@@ -190,7 +190,7 @@ func TestProbeIntervalDependsOnLockoutRisk(t *testing.T) {
 	}
 }
 
-func TestQuickRepairClearsWarningWithinMinute(t *testing.T) {
+func TestWarningClearsWithinMinuteAfterLoginIsFixed(t *testing.T) {
 	t.Parallel()
 	for _, risk := range []probe.Risk{probe.Harmless, probe.BansAddress, probe.LocksAccount} {
 		withProxy(t, setting{result: refusal(risk)}, func(w *testProxy) {
@@ -234,7 +234,7 @@ func TestConfigChangeOrSuccessfulLoginClearsWarningDuringPause(t *testing.T) {
 	}
 }
 
-func TestNewSecretIsAlwaysProbedButRouteChangesAreLimited(t *testing.T) {
+func TestSecretChangeAlwaysTriggersProbeButRouteChangesAreThrottled(t *testing.T) {
 	t.Parallel()
 	withProxy(t, setting{result: refusal(probe.LocksAccount)}, func(w *testProxy) {
 		_ = w.doctor(deploy)
@@ -251,7 +251,7 @@ func TestNewSecretIsAlwaysProbedButRouteChangesAreLimited(t *testing.T) {
 	})
 }
 
-func TestNewSaltEndsProbePause(t *testing.T) {
+func TestChangedPasswordSaltResumesPausedProbes(t *testing.T) {
 	t.Parallel()
 	salted := &probe.Failure{Cause: "refused", Risk: probe.LocksAccount, Challenge: "salt"}
 	withProxy(t, setting{result: salted, proxies: 2}, func(w *testProxy) {

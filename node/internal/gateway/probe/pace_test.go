@@ -7,7 +7,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/gateway/probe"
 )
 
-func TestAbortedLoginsSlowOnlyTheirRoute(t *testing.T) {
+func TestAbortedLoginsThrottleProbesOnlyForTheirRoute(t *testing.T) {
 	t.Parallel()
 	withProxy(t, setting{result: refusal(probe.AbortsLogin)}, func(w *testProxy) {
 		w.Failed(deploy, "", probe.Harmless)

@@ -247,7 +247,7 @@ func TestKeywordsStayVisibleInUnparsableText(t *testing.T) {
 	}
 }
 
-func TestPlainPasswordIsNotKeptForOwners(t *testing.T) {
+func TestRecognizedPasswordIsMaskedEvenInFullText(t *testing.T) {
 	t.Parallel()
 	for sql, want := range map[string]sqlmask.Text{
 		"CREATE USER a IDENTIFIED BY 'x'": {SQL: "CREATE USER a IDENTIFIED BY '********'", Private: true},

@@ -28,7 +28,7 @@ func (l *proxiedConn) leaveQuota(bytes int) *gate.Quota {
 	return others
 }
 
-func TestStalledConnectionEndsAtTheUsersLimit(t *testing.T) {
+func TestStalledConnectionIsClosedAtUsersMemoryLimit(t *testing.T) {
 	t.Parallel()
 	for _, direction := range []string{"up", "down"} {
 		synctest.Test(t, func(t *testing.T) {
@@ -68,7 +68,7 @@ func TestStalledConnectionEndsAtTheUsersLimit(t *testing.T) {
 	}
 }
 
-func TestSlowTransferContinuesAtUsersLimit(t *testing.T) {
+func TestSlowTransferContinuesAtUsersMemoryLimit(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		l := connected(t)
@@ -113,7 +113,7 @@ func TestQuotaCountsOnlyBufferedData(t *testing.T) {
 	})
 }
 
-func TestChannelCountsAsAConnection(t *testing.T) {
+func TestChannelCountsAgainstConnectionLimit(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		l := connected(t)
@@ -205,7 +205,7 @@ func TestQuotaCoversDataBufferedInSSHLibrary(t *testing.T) { //nolint:parallelte
 	}
 }
 
-func TestHeadersAreReleasedDespiteSlowOrEndedChannel(t *testing.T) {
+func TestPacketHeaderQuotaIsReleasedOnSlowOrClosedChannel(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		l := connected(t)
@@ -233,7 +233,7 @@ func TestHeadersAreReleasedDespiteSlowOrEndedChannel(t *testing.T) {
 	})
 }
 
-func TestLargePacketCountsAsConnections(t *testing.T) {
+func TestLargePacketCountsAgainstConnectionLimit(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		l := connected(t)

@@ -27,7 +27,7 @@ func connected(t *testing.T) *proxiedConn {
 	return l
 }
 
-func TestCommandEndsAfterItsOutput(t *testing.T) {
+func TestCommandChannelClosesOnlyAfterAllOutputIsDelivered(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		l := connected(t)
@@ -80,7 +80,7 @@ func (c heldWrites) Write(p []byte) (int, error) {
 
 // OpenSSH confirms the close of a channel once it has written all output, for example to a pager. It discards
 // the rest of the output if the connection ends before that.
-func TestConnectionOutlastsUnreadOutput(t *testing.T) {
+func TestConnectionStaysOpenUntilClientHasReadAllOutput(t *testing.T) {
 	t.Parallel()
 	for _, revoked := range []bool{false, true} {
 		synctest.Test(t, func(t *testing.T) {
@@ -112,7 +112,7 @@ func TestConnectionOutlastsUnreadOutput(t *testing.T) {
 }
 
 // In this test the user closes the channel as soon as the output ends, as ssh does.
-func TestExitStatusAfterEndOfOutput(t *testing.T) {
+func TestExitStatusIsDeliveredWhenClientClosesChannelAtEOF(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		l := connected(t)
@@ -133,7 +133,7 @@ func TestExitStatusAfterEndOfOutput(t *testing.T) {
 }
 
 // The test uses sizes around the points at which the SSH library starts writing a packet in two parts.
-func TestNoPacketIsHeldBack(t *testing.T) {
+func TestPacketsNearWriteBufferSizeAreFlushedImmediately(t *testing.T) {
 	t.Parallel()
 	for _, cipher := range []string{ssh.CipherAES128GCM, ssh.CipherAES128CTR} {
 		synctest.Test(t, func(t *testing.T) {
@@ -373,7 +373,7 @@ func (l *proxiedConn) refusesChannel(kind string, data []byte, why string) {
 	}
 }
 
-func TestLocalPortForwarding(t *testing.T) {
+func TestLocalPortForwardingRelaysDataAndRecordsOnlyTarget(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		l := newProxiedConn(t)
@@ -407,7 +407,7 @@ func TestLocalPortForwarding(t *testing.T) {
 	})
 }
 
-func TestChannelsAreLimited(t *testing.T) {
+func TestChannelsBeyondLimitAreRefused(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		l := connected(t)

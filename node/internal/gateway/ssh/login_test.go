@@ -104,7 +104,7 @@ func TestStalledOrInvalidHandshakeEndsConnection(t *testing.T) {
 	}
 }
 
-func TestServerHostKeyVerification(t *testing.T) {
+func TestLoginRequiresTrustedHostKeyOrHostCertificate(t *testing.T) {
 	t.Parallel()
 	private, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	must.Do(t, err)

@@ -66,7 +66,7 @@ func TestUserCanDisconnectFromUnresponsiveServer(t *testing.T) {
 	})
 }
 
-func TestOnlyOpenSSHMustUseGCM(t *testing.T) {
+func TestGCMCipherIsForcedOnlyForOpenSSHClients(t *testing.T) {
 	t.Parallel()
 	for version, want := range map[string]string{
 		"SSH-2.0-OpenSSH_9.2p1": ssh.CipherAES128GCM, "SSH-2.0-paramiko_2.12.0": ssh.CipherAES128CTR,

@@ -55,7 +55,7 @@ func signed(t testing.TB, ca *mdm.CA, change func(*x509.RevocationList)) []byte 
 	return der
 }
 
-func TestParse(t *testing.T) {
+func TestParseAcceptsOnlySupportedCRLsSignedByKnownCA(t *testing.T) {
 	t.Parallel()
 	ca, cas := newCA(t)
 	namesake, others := newCA(t)

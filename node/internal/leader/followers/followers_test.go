@@ -12,7 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-func TestRecipientIsKeyHolderOnlyForRotationSteps(t *testing.T) {
+func TestOnlyKeyRotationStepsAreSentToKeyHolderAlone(t *testing.T) {
 	t.Parallel()
 	const holder, everybody = "n-holder", ""
 	proxy := keyring.Node{ID: holder, State: keyring.NodeActive, Roles: []keyring.Role{keyring.RoleProxy}}

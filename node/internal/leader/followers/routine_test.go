@@ -10,7 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-func TestOnlyBookkeepingIsRoutine(t *testing.T) {
+func TestRenewalsAndKeyRotationAreRoutineButMembershipChangesAreNot(t *testing.T) {
 	t.Parallel()
 	announced := time.Date(2027, 1, 1, 0, 0, 0, 0, time.UTC)
 	node := func(s keyring.NodeState) store.Entry { return state.PutNode(&keyring.Node{ID: "n-1", State: s}) }

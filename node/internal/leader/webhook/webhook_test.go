@@ -27,7 +27,7 @@ func (s fixedSecret) Open(*keyring.Snapshot, string, string) ([]byte, error) {
 	return []byte(s + "\n"), nil
 }
 
-func TestMessageFormatsForSlackAndTeams(t *testing.T) {
+func TestSlackAndTeamsMessagesAreFormattedWithMarkupSanitized(t *testing.T) {
 	t.Parallel()
 	const link = "https://auth.example.com:8443/.iapmesh/requests/1f"
 	slack := func(text string) string {
@@ -155,7 +155,7 @@ func FuzzReceiverText(f *testing.F) {
 	})
 }
 
-func TestRetryAfter(t *testing.T) {
+func TestRetryAfterParsesSecondsOrDateAndCapsDelay(t *testing.T) {
 	t.Parallel()
 	now := time.Date(2027, 1, 5, 9, 30, 0, 0, time.UTC)
 	in := func(d time.Duration) string { return now.Add(d).Format(http.TimeFormat) }

@@ -92,7 +92,7 @@ func TestNoteDoesNotAllocate(t *testing.T) {
 	}
 }
 
-func TestRuleWarnings(t *testing.T) {
+func TestWarnsWhenIPRuleMatchesUntrustedForwarder(t *testing.T) {
 	t.Parallel()
 	forwarders := []netip.Addr{netip.MustParseAddr("10.1.0.9")}
 	for ips, want := range map[string]int{"10.1.0.0/16": 1, "10.1.0.9": 1, "10.2.0.0/16": 0, "0.0.0.0/0": 0} {

@@ -35,7 +35,7 @@ func (sizedLog) Append(r *audit.Record) (spool.Ticket, error) {
 	return spool.Ticket{}, errors.New(r.Reason)
 }
 
-func TestSpendBudgetIsSharedPerUser(t *testing.T) {
+func TestRecordingByteBudgetIsSharedPerUser(t *testing.T) {
 	t.Parallel()
 	docs, err := resource.Parse("mesh.yaml", []byte(`{kind: Settings, name: mesh, issuer: "https://auth.example.com", sign_in_host: auth.example.com}
 ---

@@ -172,7 +172,7 @@ func TestUnsyncedEventCountsAsGapWhenServingOnFailure(t *testing.T) {
 	}
 }
 
-func TestAnonymousEventsAreRefusedWhenShareIsUsedUp(t *testing.T) {
+func TestAnonymousEventsAreRefusedWhenTheirAuditQuotaIsExhausted(t *testing.T) {
 	t.Parallel()
 	p, log := admitEvents(t, "content: true", true, 2*time.Minute)
 	log.run()

@@ -31,7 +31,7 @@ const expiryYAML = `{kind: Settings, name: mesh, issuer: 'https://auth.example.c
 {kind: Route, name: a, hosts: [a.example.com], upstreams: [{url: 'tcp://127.0.0.1:22'}], identity_providers: [okta],
  allow: [{groups: [%s]}]}`
 
-func TestWarnOfExpiry(t *testing.T) {
+func TestWarnsFiveMinutesBeforeTemporaryAccessExpires(t *testing.T) {
 	t.Parallel()
 	const minute = time.Minute
 	for name, tc := range map[string]struct {

@@ -8,7 +8,7 @@ import (
 
 // If the cause were recorded as spelling, explain would re-evaluate the denial with the current groups and
 // suspect a forged record.
-func TestStaleGroupsAreNotRecordedAsSpelling(t *testing.T) {
+func TestStaleGroupsDenialIsRecordedWithNoSessionCause(t *testing.T) {
 	t.Parallel()
 	v := verdict{err: ErrStaleGroups}
 	v.Spelling = true

@@ -130,7 +130,7 @@ func (s *sweepFixture) wantAfter(d time.Duration, watched int, recorded ...strin
 	}
 }
 
-func TestSweepWatchesEachPermitWhenItIsDue(t *testing.T) {
+func TestSweepStartsWatchingEachPermitAfterDelay(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s := newSweepFixture(t)

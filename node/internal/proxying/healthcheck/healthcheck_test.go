@@ -18,7 +18,7 @@ func newAddress() *healthcheck.Address {
 	return &healthcheck.Address{Upstream: "http://app", Log: slog.New(slog.DiscardHandler)}
 }
 
-func TestStateKeepsTheStartOfAFailure(t *testing.T) {
+func TestStateKeepsFirstFailureTimeAndLatestError(t *testing.T) {
 	t.Parallel()
 	var s healthcheck.State
 	began, later := time.Now(), errors.New("later")
@@ -84,7 +84,7 @@ func TestWaitingRequestMakesOnlyItsHostSuspect(t *testing.T) {
 	})
 }
 
-func TestSubjectsAreBounded(t *testing.T) {
+func TestHealthStateIsSharedUnderWildcardAndDroppedForUnusedAddress(t *testing.T) {
 	t.Parallel()
 	r, address := &healthcheck.Route{States: new(healthcheck.States)}, newAddress()
 
@@ -100,7 +100,7 @@ func TestSubjectsAreBounded(t *testing.T) {
 	}
 }
 
-func TestNodeMayRestartWithoutWarning(t *testing.T) {
+func TestBriefNodeOutageLogsNoWarning(t *testing.T) {
 	for name, tc := range map[string]struct {
 		isNode        bool
 		down, warning int // seconds per outage, and expected warnings per outage

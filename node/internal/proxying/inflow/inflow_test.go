@@ -50,7 +50,7 @@ func TestBodyBytesAreCountedForAnyReadSize(t *testing.T) {
 	}
 }
 
-func TestStreamsAreForgottenAndBounded(t *testing.T) {
+func TestEndedStreamsAreUntrackedAndOpenStreamsAreLimited(t *testing.T) {
 	t.Parallel()
 	c, _, client := connect(1000)
 	for id := range uint32(5) {

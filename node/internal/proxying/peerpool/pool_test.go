@@ -371,7 +371,7 @@ func TestFailedBackgroundDialKeepsOpenConnections(t *testing.T) {
 	})
 }
 
-func TestUnreadResponseBytesAreCharged(t *testing.T) {
+func TestUnreadResponseBytesCountAgainstMemoryBudget(t *testing.T) {
 	withPeer(t, func(t *testing.T, p *peer) {
 		p.largeMesh, p.budget, p.unreadBudget = true, 0, 2*mib
 		expect := func(when string, want int64) {

@@ -134,7 +134,7 @@ func TestRequestOnDeadConnectionIsServedOnce(t *testing.T) {
 	}
 }
 
-func TestRequestThatArrivedIsNotRetried(t *testing.T) {
+func TestRequestReceivedByPeerIsNotRetried(t *testing.T) {
 	t.Parallel()
 	for name, then := range map[string]func(*peer){
 		"silence": func(*peer) {},
@@ -167,7 +167,7 @@ func TestRequestThatArrivedIsNotRetried(t *testing.T) {
 
 // An exec request is a GET, so node/upstream would retry it on another proxy after any error other than
 // ErrUnconfirmed.
-func TestExecThatArrivedDoesNotFailOver(t *testing.T) {
+func TestExecRequestReceivedByPeerDoesNotFailOver(t *testing.T) {
 	withPeer(t, func(t *testing.T, p *peer) {
 		p.fillPool()
 
@@ -308,7 +308,7 @@ func TestDrainingPeerServesPipelinedUpload(t *testing.T) {
 	})
 }
 
-func TestBrokenClientBodyKeepsOtherConnections(t *testing.T) {
+func TestRequestBodyReadErrorDoesNotCloseOtherConnections(t *testing.T) {
 	withPeer(t, func(t *testing.T, p *peer) {
 		p.fillPool()
 		for _, contentType := range []string{"text/plain", "application/grpc"} {

@@ -25,7 +25,7 @@ func fill(l *shed.Limiter, route *shed.Route) (slots []shed.Slot) {
 	return slots
 }
 
-func TestSingleRouteIsLimitedByMemoryAndFiles(t *testing.T) {
+func TestSingleRouteIsLimitedByMemoryAndFileDescriptors(t *testing.T) {
 	t.Parallel()
 	for name, c := range map[string]struct {
 		files, live int64
@@ -49,7 +49,7 @@ func TestSingleRouteIsLimitedByMemoryAndFiles(t *testing.T) {
 	}
 }
 
-func TestHangingRoutesLeaveRoomAndStayWithinTheTotal(t *testing.T) {
+func TestHangingRoutesDoNotStarveNewRouteOrExceedMemoryLimit(t *testing.T) {
 	t.Parallel()
 	l, total := newLimiter(1e6, 0), 0
 	for hanging := range 1000 {
@@ -65,7 +65,7 @@ func TestHangingRoutesLeaveRoomAndStayWithinTheTotal(t *testing.T) {
 	}
 }
 
-func TestHangingRoutesLeaveFilesForTheNode(t *testing.T) {
+func TestHangingRoutesUseAtMostHalfOfFileDescriptors(t *testing.T) {
 	t.Parallel()
 	l, sockets := newLimiter(256, 0), 0
 	for range 100 {
@@ -153,7 +153,7 @@ func TestAdmittedRequestsCanGrowAfterNewOnesAreShed(t *testing.T) {
 	}
 }
 
-func TestMeasuredMemoryStopsGrowthOnlyWithinTheReserve(t *testing.T) {
+func TestBufferGrowthIsRefusedOnlyWhenLiveMemoryNearsLimit(t *testing.T) {
 	t.Parallel()
 	const memory = room * cost
 	for live, want := range map[int64]bool{memory * 7 / 8: true, memory: false} {

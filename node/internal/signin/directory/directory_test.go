@@ -176,7 +176,7 @@ func TestLeaderSeesAllWritesWithoutAWatch(t *testing.T) {
 	e.wantSnapshot("[joe eve], 3 scans, 4 decoded")
 }
 
-func TestInterruptedScanKeepsItsWorkAndSeesLaterChanges(t *testing.T) {
+func TestInterruptedScanResumesAndSeesLaterChanges(t *testing.T) {
 	t.Parallel()
 	e := newFakeRecords(t)
 	e.values = map[string]string{"1": "ana", "2": "bob", "4": "eve", "5": "joe", "6": "unavailable"}

@@ -85,7 +85,7 @@ func (d *fakeProvider) start(t *testing.T, secret string) func() string {
 	}
 }
 
-func TestDiagnoseSaysOKOnlyWithProof(t *testing.T) {
+func TestDiagnoseReportsOKOnlyIfProviderResponseIsConclusive(t *testing.T) {
 	t.Parallel()
 	status := func(code int) http.HandlerFunc {
 		return func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(code) }

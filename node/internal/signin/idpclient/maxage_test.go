@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/signin/idpclient"
 )
 
-func TestMaxAgeByProvider(t *testing.T) {
+func TestReauthenticationSendsProviderSpecificMaxAge(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct{ preset, oktaPipeline, want string }{
 		"standard":              {want: "0"},

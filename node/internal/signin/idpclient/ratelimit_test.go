@@ -93,7 +93,7 @@ func TestRefreshReportsErrorsThatAffectAllUsers(t *testing.T) {
 	}
 }
 
-func TestRateLimitResetHeaders(t *testing.T) {
+func TestRetryDelayIsDerivedFromRateLimitResetHeaders(t *testing.T) {
 	t.Parallel()
 	const okta, auth0, notLimited = "X-Rate-Limit-Reset", "X-Ratelimit-Reset", -1
 	now, in40s := time.Unix(1700000000, 0), []string{"1700000040"}

@@ -35,7 +35,7 @@ func FuzzReport(f *testing.F) {
 	})
 }
 
-func TestSharedSignalSubjectFormats(t *testing.T) {
+func TestSharedSignalSubjectFormatsMapToUsersOrSessions(t *testing.T) {
 	t.Parallel()
 	const revoked, disabled = "caep/event-type/session-revoked", "risc/event-type/account-disabled"
 	for name, tc := range map[string]struct{ event, subject, want string }{

@@ -16,7 +16,7 @@ func viewOf(e store.Entry) *state.View {
 	return view
 }
 
-func TestDroppedCutoffsStillApply(t *testing.T) {
+func TestEvictedCutoffsStillInvalidateOlderTokens(t *testing.T) {
 	t.Parallel()
 	for name, step := range map[string]time.Duration{"full shard": time.Second, "expired entries": time.Hour} {
 		var shard *iapmeshv1.SignInCutoffs

@@ -296,7 +296,7 @@ func TestOutboxToleratesFailingDiskAndRecovers(t *testing.T) {
 	})
 }
 
-func TestSignOutCoversPendingSignInsOfBrowser(t *testing.T) {
+func TestSignOutAlsoEndsPendingSignInsOfSameBrowser(t *testing.T) {
 	withProxy(t, func(_ *testing.T, p *proxy) {
 		first, stranger := sessionid.Next(""), sessionid.Next("")
 		second := sessionid.Next(first)
@@ -324,7 +324,7 @@ func TestUsersDisconnectOnlyTheirOwnClients(t *testing.T) {
 	})
 }
 
-func TestRunDeliversWhileStopping(t *testing.T) {
+func TestRunDeliversPendingEntriesAtShutdown(t *testing.T) {
 	withProxy(t, func(t *testing.T, p *proxy) {
 		p.must(p.signIn("a"))
 		p.leader.respondWith(nil)
@@ -365,7 +365,7 @@ func TestOutboxWarnsOnlyAboutLongPendingEntries(t *testing.T) {
 	})
 }
 
-func TestDrainReportsEntriesLeftBehind(t *testing.T) {
+func TestDrainLogsNumberOfUndeliveredEntries(t *testing.T) {
 	withProxy(t, func(t *testing.T, p *proxy) {
 		var log strings.Builder
 		p.cfg.Logger = slog.New(slog.NewTextHandler(&log, &slog.HandlerOptions{Level: slog.LevelError}))

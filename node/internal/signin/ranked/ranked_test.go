@@ -39,7 +39,7 @@ func checkSetContents(t *testing.T, set *ranked.Set[int], want []int) {
 	}
 }
 
-func TestSetAndItsClonesMatchAMap(t *testing.T) {
+func TestSetAndClonesBehaveLikeReferenceMap(t *testing.T) {
 	t.Parallel()
 	random := rand.New(rand.NewPCG(1, 2))
 	set, model := ranked.New(cmp.Compare[int]), map[int]bool{}

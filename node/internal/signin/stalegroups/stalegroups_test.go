@@ -74,7 +74,7 @@ func TestStaleGroupsAreDetectedForTemporaryGroups(t *testing.T) {
 	}
 }
 
-func TestHidesRestriction(t *testing.T) {
+func TestDetectsStaleGroupsThatCouldBypassDenyRule(t *testing.T) {
 	t.Parallel()
 	const root = identity.TemporaryPrefix + "root"
 	now, at := time.Now(), store.Revision{Epoch: 1, Index: 5}

@@ -124,7 +124,7 @@ func TestConvertedConfigAllowsSameUsersAsOAuth2Proxy(t *testing.T) {
 	}
 }
 
-func TestConvertNotesGiteaConfiguredAsGitHub(t *testing.T) {
+func TestConvertWarnsWhenGitHubProviderPointsToGitea(t *testing.T) {
 	t.Parallel()
 	for path, want := range map[string]bool{"/api/v1": true, "/api/v1/user/emails": true, "/api/v3": false} {
 		_, notes := convert(t, anyEmailDomain+"provider = 'github'\ngithub_org = 'acme'\n"+
@@ -279,7 +279,7 @@ func TestConvertedProviderAlwaysQueriesUserInfo(t *testing.T) {
 	}
 }
 
-func TestConvertNotesOptionsWhoseBehaviorDiffers(t *testing.T) {
+func TestConvertWarnsAboutOptionsWhoseBehaviorDiffers(t *testing.T) {
 	t.Parallel()
 	const unverified = "insecure_oidc_allow_unverified_email"
 	for text, want := range map[string]string{

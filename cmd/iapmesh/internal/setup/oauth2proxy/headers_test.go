@@ -6,7 +6,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/identity"
 )
 
-func TestImportedUsernameAndGroups(t *testing.T) {
+func TestImportMapsUsernameHeaderAndSendsUnprefixedGroups(t *testing.T) {
 	t.Parallel()
 	const explicit = "pass_user_headers = true\n"
 
