@@ -42,7 +42,7 @@ func TestConsoleForms(t *testing.T) {
 	b.checks("form-preview", "iapmesh set secret db", "Download the YAML")
 
 	b.visits(west.Console + "/access/new")
-	fills("#name", "wiki!", "", "wiki.localhost", "http://127.0.0.1:1", "", "", "", "dev/finance")
+	fills("#name", "wiki!", "", "wiki.localhost", "http://127.0.0.1:1", "", "", "", "", "", "dev/finance")
 	b.checks("form-error", "Correct the marked fields")
 	fills("#name", kb.End+kb.Backspace)
 	b.clicks("Back to the form")

@@ -94,13 +94,15 @@ func applicationForm(r *web.Request) (*web.Page, error) {
 func applicationFields(r *web.Request, kind string) []*formField {
 	example := "10.0.0.5:8080, https://wiki.internal or unix:/run/wiki.sock"
 	specific := []*formField{{Name: "ca", Label: "CA certificate", Optional: true, Rows: 3,
-		paths: "upstreams[0].ca", Hint: "In PEM format, if a private CA issued the upstream's TLS certificate."},
-		{Name: "username_header", Label: "Username header", Optional: true,
-			paths: "assertion assertion.claim_headers",
-			Hint:  "For an application that signs users in by name, such as X-WEBAUTH-USER for Gitea."},
-		{Name: "groups_header", Label: "Groups header", Optional: true, paths: "assertion.bare_groups",
-			Hint: "Carries all of the user's groups without the provider's name, such as Remote-Groups."}}
+		paths: "upstreams[0].ca", Hint: "In PEM format, if a private CA issued the upstream's TLS certificate."}}
 	switch kind {
+	case configedit.Web:
+		specific = append(specific,
+			&formField{Name: "username_header", Label: "Username header", Optional: true,
+				paths: "assertion assertion.claim_headers",
+				Hint:  "For an application that signs users in by name, such as X-WEBAUTH-USER for Gitea."},
+			&formField{Name: "groups_header", Label: "Groups header", Optional: true, paths: "assertion.bare_groups",
+				Hint: "Carries all of the user's groups without the provider's name, such as Remote-Groups."})
 	case configedit.SSH:
 		example = "10.0.0.4 or ssh://10.0.0.4:2222"
 		specific = []*formField{
