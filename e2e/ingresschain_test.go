@@ -1,8 +1,6 @@
 package e2e_test
 
 import (
-	"crypto/ecdsa"
-	"crypto/elliptic"
 	"crypto/rand"
 	"crypto/tls"
 	"crypto/x509"
@@ -11,10 +9,11 @@ import (
 	"math/big"
 	"os"
 	"path/filepath"
-	"testing"
 	"time"
 
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
+	"github.com/iapmesh/iapmesh/internal/testkit/certtest"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 )
 
 // sendsTwoIntermediates gives the nodes a certificate chain like Let's Encrypt's: the development CA is
@@ -38,15 +37,11 @@ func sendsTwoIntermediates(m *harness.DevMesh, newHost string) (roots string) {
 		t.Fatal(err)
 	}
 
-	root, rootKey := newAuthority(t, "root")
-	middle, middleKey := newAuthority(t, "intermediate")
-	sign := func(c, by *x509.Certificate, key *ecdsa.PrivateKey) []byte {
-		der, err := x509.CreateCertificate(rand.Reader, c, by, c.PublicKey, key)
-		if err != nil {
-			t.Fatal(err)
-		}
-		return der
-	}
+	root := certtest.SelfSigned(authorityTemplate("root"))
+	middle := root.Issue(authorityTemplate("intermediate"))
+	// certtest cannot cross-sign: it needs the subject's private key.
+	crossSigned := must.Get(x509.CreateCertificate(rand.Reader, own, middle.Certificate, own.PublicKey, middle.Key))
+
 	write := func(path string, chain ...[]byte) (text []byte) {
 		for _, der := range chain {
 			text = append(text, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der})...)
@@ -58,8 +53,8 @@ func sendsTwoIntermediates(m *harness.DevMesh, newHost string) (roots string) {
 	}
 
 	roots, pool := filepath.Join(m.Dir, "ingress-roots.pem"), x509.NewCertPool()
-	pool.AppendCertsFromPEM(write(roots, sign(root, root, rootKey)))
-	write(file, pair.Certificate[0], sign(own, middle, middleKey), sign(middle, root, rootKey))
+	pool.AppendCertsFromPEM(write(roots, root.Raw))
+	write(file, pair.Certificate[0], crossSigned, middle.Raw)
 
 	dialer := tls.Dialer{Config: &tls.Config{ServerName: m.Hosts.SignIn, RootCAs: pool}}
 	for _, r := range m.Regions {
@@ -74,14 +69,9 @@ func sendsTwoIntermediates(m *harness.DevMesh, newHost string) (roots string) {
 	return roots
 }
 
-// newAuthority returns a CA certificate template and its key.
-func newAuthority(t testing.TB, name string) (*x509.Certificate, *ecdsa.PrivateKey) {
-	t.Helper()
-	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
-	if err != nil {
-		t.Fatal(err)
-	}
+// authorityTemplate returns the template of a CA certificate.
+func authorityTemplate(name string) *x509.Certificate {
 	return &x509.Certificate{SerialNumber: big.NewInt(time.Now().UnixNano()), Subject: pkix.Name{CommonName: name},
-		NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(24 * time.Hour), PublicKey: key.Public(),
-		KeyUsage: x509.KeyUsageCertSign, BasicConstraintsValid: true, IsCA: true, SubjectKeyId: []byte(name)}, key
+		NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(24 * time.Hour),
+		KeyUsage: x509.KeyUsageCertSign, BasicConstraintsValid: true, IsCA: true, SubjectKeyId: []byte(name)}
 }

@@ -26,6 +26,7 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 	"github.com/iapmesh/iapmesh/internal/dev"
 	"github.com/iapmesh/iapmesh/internal/dev/ca"
+	"github.com/iapmesh/iapmesh/internal/testkit/certtest"
 )
 
 // TestSAMLInterop signs in and out with the SAML provider in apps/saml.mjs, which verifies the mesh's
@@ -169,14 +170,11 @@ func writeRSA(t testing.TB, dir string) (cert, key string) {
 
 	template := &x509.Certificate{SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: "corp"},
 		NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(time.Hour)}
-	der, err := x509.CreateCertificate(rand.Reader, template, template, private.Public(), private)
-	if err != nil {
-		t.Fatal(err)
-	}
+	signing := certtest.SelfSignedWithKey(template, private)
 
 	cert, key = filepath.Join(dir, "signing.pem"), filepath.Join(dir, "signing-key.pem")
 	err = errors.Join(
-		os.WriteFile(cert, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}), 0o600),
+		os.WriteFile(cert, []byte(signing.PEM), 0o600),
 		os.WriteFile(key, pem.EncodeToMemory(&pem.Block{Type: "RSA PRIVATE KEY",
 			Bytes: x509.MarshalPKCS1PrivateKey(private)}), 0o600))
 	if err != nil {

@@ -2,7 +2,7 @@ package integration_test
 
 import (
 	"context"
-	"crypto/rand"
+	"crypto"
 	"crypto/tls"
 	"crypto/x509"
 	"fmt"
@@ -16,8 +16,8 @@ import (
 
 	"google.golang.org/protobuf/types/known/durationpb"
 
-	"github.com/iapmesh/iapmesh/internal/profile"
 	"github.com/iapmesh/iapmesh/internal/snapshotfile"
+	"github.com/iapmesh/iapmesh/internal/testkit/certtest"
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node"
 	"github.com/iapmesh/iapmesh/node/nodetest"
@@ -114,11 +114,11 @@ func (m *agingMesh) installLongLivedCertificate() {
 	old := must.Get(tls.LoadX509KeyPair(files.CertFile, files.KeyFile))
 	leaf := &x509.Certificate{DNSNames: old.Leaf.DNSNames, NotBefore: old.Leaf.NotBefore,
 		NotAfter: m.Now().Add(1000 * oneDay)}
-	der := must.Get(x509.CreateCertificate(rand.Reader, leaf, leaf, old.Leaf.PublicKey, old.PrivateKey))
-	must.Do(m.t, os.WriteFile(files.CertFile, []byte(profile.CertificatePEM(der)), 0o600))
+	cert := certtest.SelfSignedWithKey(leaf, old.PrivateKey.(crypto.Signer))
+	must.Do(m.t, os.WriteFile(files.CertFile, []byte(cert.PEM), 0o600))
 
 	m.browser = &tls.Config{RootCAs: x509.NewCertPool(), Time: m.Now}
-	m.browser.RootCAs.AddCert(must.Get(x509.ParseCertificate(der)))
+	m.browser.RootCAs.AddCert(cert.Certificate)
 }
 
 // runBackupJob saves a snapshot and renews the profile, like the backup job in docs/runbooks/restore.md. It

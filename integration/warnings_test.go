@@ -2,10 +2,9 @@ package integration_test
 
 import (
 	"context"
-	"crypto/rand"
+	"crypto"
 	"crypto/tls"
 	"crypto/x509"
-	"encoding/pem"
 	"os"
 	"slices"
 	"strings"
@@ -15,6 +14,8 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/internal/testkit/certtest"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node/nodetest"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -78,14 +79,8 @@ func TestMissingOrExpiringHostCertificateCausesWarning(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	der, err := x509.CreateCertificate(rand.Reader, leaf, leaf, old.Leaf.PublicKey, old.PrivateKey)
-	if err != nil {
-		t.Fatal(err)
-	}
-	err = os.WriteFile(files.CertFile, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}), 0o600)
-	if err != nil {
-		t.Fatal(err)
-	}
+	cert := certtest.SelfSignedWithKey(leaf, old.PrivateKey.(crypto.Signer))
+	must.Do(t, os.WriteFile(files.CertFile, []byte(cert.PEM), 0o600))
 	awaitWarnings(t, mesh, "certificate_expires "+files.CertFile+") expires at ")
 }
 

@@ -2,11 +2,8 @@ package node_test
 
 import (
 	"bytes"
-	"crypto/ed25519"
-	"crypto/rand"
 	"crypto/tls"
 	"crypto/x509"
-	"encoding/pem"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -19,6 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/profile"
 	"github.com/iapmesh/iapmesh/internal/testkit/buckettest"
+	"github.com/iapmesh/iapmesh/internal/testkit/certtest"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node"
 	"github.com/iapmesh/iapmesh/node/proxy"
@@ -156,15 +154,8 @@ func TestJoinTokenErrorsDoNotLeakToken(t *testing.T) {
 
 func TestFilesWithBOMOrUTF16AreAccepted(t *testing.T) {
 	t.Parallel()
-	public, private, _ := ed25519.GenerateKey(nil)
-	template := &x509.Certificate{DNSNames: []string{"a.example.com"}}
-	der, err := x509.CreateCertificate(rand.Reader, template, template, public, private)
-	if err != nil {
-		t.Fatal(err)
-	}
-	cert := pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der})
-	der, _ = x509.MarshalPKCS8PrivateKey(private)
-	key := pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: der})
+	pair := certtest.SelfSigned(&x509.Certificate{DNSNames: []string{"a.example.com"}})
+	cert, key := []byte(pair.PEM), []byte(pair.KeyPEM)
 
 	for name, save := range map[string]func([]byte) []byte{
 		"BOM": func(text []byte) []byte { return slices.Concat([]byte("\uFEFF"), text) },

@@ -23,7 +23,7 @@ func TestOnlyIssuedCertificatesAreReportedAsRefusedAdmins(t *testing.T) {
 	m.admins["a1"].RevokedAt = time.Now()
 	m.publish()
 	contents := m.Snapshot().Contents
-	contents.Authorities = map[string]*keyring.Authority{"1": {Certificate: m.ca}}
+	contents.Authorities = map[string]*keyring.Authority{"1": {Certificate: m.ca.Certificate}}
 	m.view.Store(keyring.NewSnapshot(m.Snapshot().Revision, contents))
 	fromOtherCA := newMesh(t).issue(revoked.PrivateKey.(ed25519.PrivateKey), "/admin/ana", inOneHour())
 

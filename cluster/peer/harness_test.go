@@ -20,6 +20,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/peer"
 	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/internal/testkit/certtest"
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
@@ -31,8 +32,7 @@ const (
 // mesh holds a CA, the node and admin records, and the view that all parties in a test share.
 type mesh struct {
 	t      testing.TB
-	caKey  ed25519.PrivateKey
-	ca     *x509.Certificate
+	ca     certtest.Certificate
 	view   atomic.Pointer[keyring.Snapshot]
 	mu     sync.Mutex
 	nodes  map[string]*keyring.Node
@@ -42,7 +42,7 @@ type mesh struct {
 func newMesh(t testing.TB) *mesh {
 	t.Helper()
 	m := &mesh{t: t, nodes: map[string]*keyring.Node{}, admins: map[string]*keyring.Admin{}}
-	_, m.caKey, _ = ed25519.GenerateKey(rand.Reader)
+	_, key, _ := ed25519.GenerateKey(rand.Reader)
 	template := &x509.Certificate{
 		SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: "root"}, IsCA: true,
 		BasicConstraintsValid: true,
@@ -51,13 +51,7 @@ func newMesh(t testing.TB) *mesh {
 		URIs:     []*url.URL{{Scheme: "spiffe", Host: trustDomain}},
 	}
 
-	der, err := x509.CreateCertificate(rand.Reader, template, template, m.caKey.Public(), m.caKey)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if m.ca, err = x509.ParseCertificate(der); err != nil {
-		t.Fatal(err)
-	}
+	m.ca = certtest.SelfSignedWithKey(template, key)
 	m.publish()
 	return m
 }
@@ -113,11 +107,8 @@ func (m *mesh) issue(key ed25519.PrivateKey, path string, until time.Time) *tls.
 		template.URIs = []*url.URL{{Scheme: "spiffe", Host: trustDomain, Path: path}}
 	}
 
-	der, err := x509.CreateCertificate(rand.Reader, template, m.ca, key.Public(), m.caKey)
-	if err != nil {
-		m.t.Fatal(err)
-	}
-	return &tls.Certificate{Certificate: [][]byte{der, m.ca.Raw}, PrivateKey: key}
+	leaf := m.ca.IssueWithKey(template, key)
+	return &tls.Certificate{Certificate: [][]byte{leaf.Raw, m.ca.Raw}, PrivateKey: key}
 }
 
 func inOneHour() time.Time { return time.Now().Add(time.Hour) }
@@ -151,11 +142,11 @@ func (m *mesh) admin(id, name string, expires time.Time) *tls.Certificate {
 	return m.issue(key, "/admin/"+name, inOneHour())
 }
 
-func (m *mesh) pin() [32]byte { return keyring.Pin(m.ca) }
+func (m *mesh) pin() [32]byte { return keyring.Pin(m.ca.Certificate) }
 
 func (m *mesh) roots() *x509.CertPool {
 	pool := x509.NewCertPool()
-	pool.AddCert(m.ca)
+	pool.AddCert(m.ca.Certificate)
 	return pool
 }
 

@@ -2,10 +2,7 @@ package main
 
 import (
 	"context"
-	"crypto/ed25519"
-	"crypto/rand"
 	"crypto/x509"
-	"encoding/pem"
 	"errors"
 	"math/big"
 	mathrand "math/rand/v2"
@@ -28,6 +25,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/internal/testkit/certtest"
 	"github.com/iapmesh/iapmesh/internal/testkit/tier"
 )
 
@@ -146,19 +144,10 @@ func addresses(ts *testscript.TestScript, _ bool, names []string) {
 // certificate is the command "certificate CERT KEY": it writes a self-signed certificate and its key, for a
 // proxy's HTTPS listener.
 func certificate(ts *testscript.TestScript, _ bool, files []string) {
-	public, private, err := ed25519.GenerateKey(rand.Reader)
-	ts.Check(err)
-
-	template := &x509.Certificate{SerialNumber: big.NewInt(1), DNSNames: []string{"localhost"},
-		NotAfter: time.Now().Add(time.Hour)}
-	cert, err := x509.CreateCertificate(rand.Reader, template, template, public, private)
-	ts.Check(err)
-	key, err := x509.MarshalPKCS8PrivateKey(private)
-	ts.Check(err)
-
-	for i, block := range []*pem.Block{{Type: "CERTIFICATE", Bytes: cert}, {Type: "PRIVATE KEY", Bytes: key}} {
-		ts.Check(os.WriteFile(ts.MkAbs(files[i]), pem.EncodeToMemory(block), 0o600))
-	}
+	cert := certtest.SelfSigned(&x509.Certificate{SerialNumber: big.NewInt(1), DNSNames: []string{"localhost"},
+		NotAfter: time.Now().Add(time.Hour)})
+	ts.Check(os.WriteFile(ts.MkAbs(files[0]), []byte(cert.PEM), 0o600))
+	ts.Check(os.WriteFile(ts.MkAbs(files[1]), []byte(cert.KeyPEM), 0o600))
 }
 
 // expand is the command "expand FROM TO": it copies a file and expands the variables in it.

@@ -2,10 +2,8 @@ package main
 
 import (
 	"crypto/ed25519"
-	"crypto/rand"
 	"crypto/x509"
 	"encoding/json"
-	"encoding/pem"
 	"math/big"
 	"strings"
 	"testing"
@@ -17,30 +15,19 @@ import (
 	"github.com/hashicorp/terraform-plugin-go/tftypes"
 
 	"github.com/iapmesh/iapmesh/internal/profile"
+	"github.com/iapmesh/iapmesh/internal/testkit/certtest"
 )
 
 // configure starts the provider with a profile from the environment. The profile's certificate expires at
 // the given time.
 func configure(t *testing.T, expires time.Time) diag.Diagnostics {
 	t.Helper()
-	public, key, err := ed25519.GenerateKey(rand.Reader)
-	if err != nil {
-		t.Fatal(err)
-	}
-
+	_, key, _ := ed25519.GenerateKey(nil)
 	template := &x509.Certificate{SerialNumber: big.NewInt(1), NotBefore: expires.Add(-time.Hour), NotAfter: expires}
-	cert, err := x509.CreateCertificate(rand.Reader, template, template, public, key)
-	if err != nil {
-		t.Fatal(err)
-	}
+	cert := certtest.SelfSignedWithKey(template, key)
 
-	pkcs8, err := x509.MarshalPKCS8PrivateKey(key)
-	if err != nil {
-		t.Fatal(err)
-	}
 	text, err := json.Marshal(profile.Profile{Name: "ana", ControlNodes: []string{"127.0.0.1:1"},
-		Certificate: profile.CertificatePEM(cert), Roots: profile.CertificatePEM(cert),
-		Key: string(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: pkcs8}))})
+		Certificate: cert.PEM, Roots: cert.PEM, Key: cert.KeyPEM})
 	if err != nil {
 		t.Fatal(err)
 	}

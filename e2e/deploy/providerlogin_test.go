@@ -1,7 +1,7 @@
 package deploy_test
 
 import (
-	"crypto/rand"
+	"crypto"
 	"crypto/x509"
 	"fmt"
 	"net"
@@ -14,6 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 	"github.com/iapmesh/iapmesh/internal/dev/ca"
 	"github.com/iapmesh/iapmesh/internal/profile"
+	"github.com/iapmesh/iapmesh/internal/testkit/certtest"
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/internal/testkit/platformtest"
 )
@@ -143,7 +144,6 @@ func expireProfile(file string) {
 	leaf.NotBefore, leaf.NotAfter = time.Now().Add(-2*time.Hour), time.Now().Add(-time.Hour)
 	leaf.SignatureAlgorithm = x509.PureEd25519
 
-	der := must.Get(x509.CreateCertificate(rand.Reader, leaf, leaf, leaf.PublicKey, own.PrivateKey))
-	p.Certificate = profile.CertificatePEM(der)
+	p.Certificate = certtest.SelfSignedWithKey(leaf, own.PrivateKey.(crypto.Signer)).PEM
 	must.Get(p.Save(file))
 }

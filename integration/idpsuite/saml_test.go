@@ -23,6 +23,7 @@ import (
 	"github.com/beevik/etree"
 	dsig "github.com/russellhaering/goxmldsig"
 
+	"github.com/iapmesh/iapmesh/internal/testkit/certtest"
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
@@ -95,11 +96,7 @@ func samlProfiles() []profile {
 var samlCertificate = sync.OnceValue(func() []byte {
 	template := &x509.Certificate{SerialNumber: big.NewInt(1), NotBefore: time.Now().Add(-time.Hour),
 		NotAfter: time.Now().AddDate(1, 0, 0)}
-	der, err := x509.CreateCertificate(rand.Reader, template, template, signingKey().Public(), signingKey())
-	if err != nil {
-		panic(err)
-	}
-	return der
+	return certtest.SelfSignedWithKey(template, signingKey()).Raw
 })
 
 func (s *server) serveSAML(w http.ResponseWriter, r *http.Request) {

@@ -1,10 +1,7 @@
 package keypair_test
 
 import (
-	"crypto/ed25519"
-	"crypto/rand"
 	"crypto/x509"
-	"encoding/pem"
 	"os"
 	"path/filepath"
 	"strings"
@@ -12,34 +9,19 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/keypair"
+	"github.com/iapmesh/iapmesh/internal/testkit/certtest"
 )
 
 // expired returns a certificate that expired in 2020, and its key, both as PEM.
-func expired(t *testing.T) (cert, key string) {
-	t.Helper()
-	public, private, err := ed25519.GenerateKey(nil)
-	if err != nil {
-		t.Fatal(err)
-	}
-
-	template := &x509.Certificate{NotAfter: time.Date(2020, 1, 1, 0, 0, 0, 0, time.UTC)}
-	der, err := x509.CreateCertificate(rand.Reader, template, template, public, private)
-	if err != nil {
-		t.Fatal(err)
-	}
-
-	pkcs8, err := x509.MarshalPKCS8PrivateKey(private)
-	if err != nil {
-		t.Fatal(err)
-	}
-	return string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der})),
-		string(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: pkcs8}))
+func expired() (cert, key string) {
+	c := certtest.SelfSigned(&x509.Certificate{NotAfter: time.Date(2020, 1, 1, 0, 0, 0, 0, time.UTC)})
+	return c.PEM, c.KeyPEM
 }
 
 func TestLoadErrorsNameFileAndCause(t *testing.T) {
 	t.Parallel()
-	cert, key := expired(t)
-	other, _ := expired(t)
+	cert, key := expired()
+	other, _ := expired()
 
 	for _, c := range []struct{ cert, key, says string }{
 		{"\ufeff" + cert + other, key, "it expired at 2020-01-01"},

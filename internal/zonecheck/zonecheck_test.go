@@ -1,10 +1,7 @@
 package zonecheck_test
 
 import (
-	"crypto/ed25519"
-	"crypto/rand"
 	"crypto/x509"
-	"encoding/pem"
 	"fmt"
 	"slices"
 	"strings"
@@ -12,7 +9,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/internal/testkit/certtest"
 	"github.com/iapmesh/iapmesh/internal/zonecheck"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/resource"
@@ -316,11 +313,9 @@ func TestCompileRejectsInvalidDelegation(t *testing.T) {
 		"token_url: 'https://HOST/token', client_id: a, client_secret: {secret: a}}"
 	signals = strings.ReplaceAll(signals, "HOST", inZone)
 
-	public, private, _ := ed25519.GenerateKey(nil)
 	ca := &x509.Certificate{IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign | x509.KeyUsageCRLSign}
-	der := must.Get(x509.CreateCertificate(rand.Reader, ca, ca, public, private))
 	authority := fmt.Sprintf("---\n{kind: DeviceAuthority, name: mdm, ca: %q, crl_url: 'https://%s/crl'}\n---",
-		pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}), inZone)
+		certtest.SelfSigned(ca).PEM, inZone)
 
 	for _, tc := range []struct{ old, new, says string }{
 		{"name: entra", signals, "in shared_signals.issuer of"},

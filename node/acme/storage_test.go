@@ -2,9 +2,6 @@ package acme_test
 
 import (
 	"context"
-	"crypto/ecdsa"
-	"crypto/elliptic"
-	"crypto/rand"
 	"crypto/x509"
 	"encoding/pem"
 	"log/slog"
@@ -17,6 +14,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/certtest"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/acme"
 	"github.com/iapmesh/iapmesh/node/resource"
@@ -28,8 +26,8 @@ import (
 // delete the metadata.
 func TestNewLeaderReplacesHalfWrittenCertificate(t *testing.T) {
 	t.Parallel()
-	chain, key := newKeyPair(t)
-	_, other := newKeyPair(t)
+	chain, key := newKeyPair()
+	_, other := newKeyPair()
 	const site = "acme:certificates:127.0.0.1-1-dir:%:%"
 	named := func(host string) string { return strings.ReplaceAll(site, "%", host) }
 	deleted := make(chan []string, 1)
@@ -79,25 +77,9 @@ func (o oneView) Load() *state.View      { return o.v }
 func (oneView) Changed() <-chan struct{} { return nil }
 
 // newKeyPair returns a self-signed certificate and its private key, both in PEM.
-func newKeyPair(t *testing.T) (chain, key []byte) {
-	t.Helper()
-	private, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
-	if err != nil {
-		t.Fatal(err)
-	}
-
-	template := &x509.Certificate{SerialNumber: big.NewInt(1), NotAfter: time.Now().Add(time.Hour)}
-	der, err := x509.CreateCertificate(rand.Reader, template, template, private.Public(), private)
-	if err != nil {
-		t.Fatal(err)
-	}
-
-	text, err := x509.MarshalPKCS8PrivateKey(private)
-	if err != nil {
-		t.Fatal(err)
-	}
-	return pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}),
-		pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: text})
+func newKeyPair() (chain, key []byte) {
+	c := certtest.SelfSigned(&x509.Certificate{SerialNumber: big.NewInt(1), NotAfter: time.Now().Add(time.Hour)})
+	return []byte(c.PEM), []byte(c.KeyPEM)
 }
 
 // The test stops the manager after it has stored a new private key and before it stores the certificate.

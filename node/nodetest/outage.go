@@ -2,14 +2,15 @@ package nodetest
 
 import (
 	"context"
-	"crypto/rand"
+	"crypto"
 	"crypto/tls"
 	"crypto/x509"
-	"encoding/pem"
 	"net/http"
 	"os"
 	"path/filepath"
 	"time"
+
+	"github.com/iapmesh/iapmesh/internal/testkit/certtest"
 )
 
 // ProviderDown sets whether the identity provider responds to every request with 503.
@@ -55,10 +56,8 @@ func (m *Mesh) ExpireCertificate() {
 
 	leaf := &x509.Certificate{DNSNames: old.Leaf.DNSNames, NotBefore: m.now().Add(-2 * time.Hour),
 		NotAfter: m.now().Add(-time.Hour)}
-	der, err := x509.CreateCertificate(rand.Reader, leaf, leaf, old.Leaf.PublicKey, old.PrivateKey)
-	m.must("make a certificate", err)
-	m.must("write the certificate",
-		os.WriteFile(files.CertFile, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}), 0o600))
+	cert := certtest.SelfSignedWithKey(leaf, old.PrivateKey.(crypto.Signer))
+	m.must("write the certificate", os.WriteFile(files.CertFile, []byte(cert.PEM), 0o600))
 }
 
 // RestartWithProbes restarts the node with probes of upstreams and identity providers enabled, as on real

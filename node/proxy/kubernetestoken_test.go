@@ -1,8 +1,6 @@
 package proxy_test
 
 import (
-	"crypto/ed25519"
-	"crypto/rand"
 	"crypto/x509"
 	"encoding/pem"
 	"fmt"
@@ -14,6 +12,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/iapmesh/iapmesh/internal/testkit/certtest"
 	"github.com/iapmesh/iapmesh/node/proxy"
 )
 
@@ -118,13 +117,8 @@ func TestKubernetesProxyTokenIsSentOnlyToItsCluster(t *testing.T) {
 
 func TestKubernetesProxyTokenRequiresMatchingCA(t *testing.T) {
 	t.Parallel()
-	public, private, _ := ed25519.GenerateKey(nil)
-	template := &x509.Certificate{IsCA: true, BasicConstraintsValid: true}
-	ca, err := x509.CreateCertificate(rand.Reader, template, template, public, private)
-	if err != nil {
-		t.Fatal(err)
-	}
-	mesh := newTokenMesh(t, ca)
+	ca := certtest.SelfSigned(&x509.Certificate{IsCA: true, BasicConstraintsValid: true})
+	mesh := newTokenMesh(t, ca.Raw)
 	mesh.route("prod", "eu-west", "", mesh.token.URL)
 	mesh.expectClusterCredential("")
 

@@ -3,17 +3,12 @@ package proxy_test
 import (
 	"bytes"
 	"context"
-	"crypto/ecdsa"
-	"crypto/elliptic"
-	"crypto/rand"
 	"crypto/tls"
 	"crypto/x509"
 	"crypto/x509/pkix"
-	"encoding/pem"
 	"errors"
 	"fmt"
 	"io"
-	"math/big"
 	"net"
 	"net/http"
 	"net/http/httptest"
@@ -29,6 +24,7 @@ import (
 	"golang.org/x/net/http2"
 	"golang.org/x/net/http2/hpack"
 
+	"github.com/iapmesh/iapmesh/internal/testkit/certtest"
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node/proxy"
 	"github.com/iapmesh/iapmesh/node/session"
@@ -44,36 +40,15 @@ func writePair(t *testing.T, dir, file string, names ...string) proxy.Certificat
 func writePairAt(t *testing.T, valid time.Time, path string, names ...string) proxy.CertificateFiles {
 	t.Helper()
 	dir, file := filepath.Split(path)
-	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
-	if err != nil {
-		t.Fatal(err)
-	}
-
-	serial, err := rand.Int(rand.Reader, big.NewInt(1<<62))
-	if err != nil {
-		t.Fatal(err)
-	}
-	der, err := x509.CreateCertificate(rand.Reader, &x509.Certificate{
-		SerialNumber: serial, Subject: pkix.Name{CommonName: file}, DNSNames: names,
+	cert := certtest.SelfSigned(&x509.Certificate{
+		Subject: pkix.Name{CommonName: file}, DNSNames: names,
 		NotBefore: valid.Add(-time.Hour), NotAfter: valid.Add(time.Hour),
-	}, &x509.Certificate{SerialNumber: serial, Subject: pkix.Name{CommonName: file}}, key.Public(), key)
-	if err != nil {
-		t.Fatal(err)
-	}
-
-	private, err := x509.MarshalPKCS8PrivateKey(key)
-	if err != nil {
-		t.Fatal(err)
-	}
+	})
 
 	files := proxy.CertificateFiles{CertFile: filepath.Join(dir, file+".crt"),
 		KeyFile: filepath.Join(dir, file+".key")}
-	for name, block := range map[string]*pem.Block{files.CertFile: {Type: "CERTIFICATE", Bytes: der},
-		files.KeyFile: {Type: "PRIVATE KEY", Bytes: private}} {
-		if err := os.WriteFile(name, pem.EncodeToMemory(block), 0o600); err != nil {
-			t.Fatal(err)
-		}
-	}
+	must.Do(t, os.WriteFile(files.CertFile, []byte(cert.PEM), 0o600),
+		os.WriteFile(files.KeyFile, []byte(cert.KeyPEM), 0o600))
 	return files
 }
 

@@ -1,9 +1,6 @@
 package proxy_test
 
 import (
-	"crypto/ecdsa"
-	"crypto/elliptic"
-	"crypto/rand"
 	"crypto/tls"
 	"crypto/x509"
 	"io"
@@ -16,45 +13,27 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/bundle/spiffebundle"
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
+
+	"github.com/iapmesh/iapmesh/internal/testkit/certtest"
 )
 
 // svids creates the SPIFFE trust domain example.com. It returns the domain's bundle, and a function that
 // issues an X.509 SVID for an ID path.
 func svids(t *testing.T) (bundle string, issue func(id string, from time.Time, life time.Duration) *tls.Certificate) {
 	t.Helper()
-	certify := func(template, parent *x509.Certificate, by *ecdsa.PrivateKey) (*x509.Certificate, *ecdsa.PrivateKey) {
-		key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
-		if err != nil {
-			t.Fatal(err)
-		}
-		if by == nil {
-			parent, by = template, key
-		}
-		der, err := x509.CreateCertificate(rand.Reader, template, parent, key.Public(), by)
-		if err != nil {
-			t.Fatal(err)
-		}
-		c, err := x509.ParseCertificate(der)
-		if err != nil {
-			t.Fatal(err)
-		}
-		return c, key
-	}
-
 	now := time.Now()
-	ca, caKey := certify(&x509.Certificate{SerialNumber: big.NewInt(1), IsCA: true, BasicConstraintsValid: true,
-		KeyUsage: x509.KeyUsageCertSign, NotBefore: now.Add(-24 * time.Hour), NotAfter: now.Add(24 * time.Hour)}, nil, nil)
+	ca := certtest.SelfSigned(&x509.Certificate{SerialNumber: big.NewInt(1), IsCA: true, BasicConstraintsValid: true,
+		KeyUsage: x509.KeyUsageCertSign, NotBefore: now.Add(-24 * time.Hour), NotAfter: now.Add(24 * time.Hour)})
 	b, err := spiffebundle.FromX509Authorities(spiffeid.RequireTrustDomainFromString("example.com"),
-		[]*x509.Certificate{ca}).Marshal()
+		[]*x509.Certificate{ca.Certificate}).Marshal()
 	if err != nil {
 		t.Fatal(err)
 	}
 
 	return string(b), func(id string, from time.Time, life time.Duration) *tls.Certificate {
-		c, key := certify(&x509.Certificate{SerialNumber: big.NewInt(2), URIs: []*url.URL{{Scheme: "spiffe",
+		return ca.Issue(&x509.Certificate{SerialNumber: big.NewInt(2), URIs: []*url.URL{{Scheme: "spiffe",
 			Host: "example.com", Path: id}}, KeyUsage: x509.KeyUsageDigitalSignature, NotBefore: from,
-			NotAfter: from.Add(life)}, ca, caKey)
-		return &tls.Certificate{Certificate: [][]byte{c.Raw}, PrivateKey: key, Leaf: c}
+			NotAfter: from.Add(life)}).TLS()
 	}
 }
 

@@ -12,6 +12,7 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/testkit/certtest"
 )
 
 // seededCertificate returns a self-signed certificate whose key depends only on the seed.
@@ -19,11 +20,7 @@ func seededCertificate(seed byte, serial int64, isCA bool) string {
 	key := ed25519.NewKeyFromSeed(bytes.Repeat([]byte{seed}, ed25519.SeedSize))
 	template := &x509.Certificate{SerialNumber: big.NewInt(serial), IsCA: isCA, BasicConstraintsValid: true,
 		Subject: pkix.Name{CommonName: fmt.Sprint("mdm-", seed)}}
-	der, err := x509.CreateCertificate(nil, template, template, key.Public(), key)
-	if err != nil {
-		panic(err)
-	}
-	return pemOf("CERTIFICATE", der)
+	return certtest.SelfSignedWithKey(template, key).PEM
 }
 
 func pemOf(kind string, der []byte) string {

@@ -1,15 +1,13 @@
 package resource_test
 
 import (
-	"crypto/ed25519"
-	"crypto/rand"
 	"crypto/x509"
-	"encoding/pem"
 	"fmt"
 	"strings"
 	"testing"
 
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/testkit/certtest"
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
@@ -89,12 +87,7 @@ func TestReviewRefusesOnlyChangedResources(t *testing.T) {
 // Go reads the first certificate of such a PEM bundle, and skips the second without an error.
 func TestUnreadableCertificateInCABundleIsReported(t *testing.T) {
 	t.Parallel()
-	public, private, _ := ed25519.GenerateKey(nil)
-	der, err := x509.CreateCertificate(rand.Reader, &x509.Certificate{}, &x509.Certificate{}, public, private)
-	if err != nil {
-		t.Fatal(err)
-	}
-	cert := string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}))
+	cert := certtest.SelfSigned(&x509.Certificate{}).PEM
 
 	for _, text := range []string{
 		"kind: Route\nname: r\nhosts: [r.example.com]\nupstreams: [{url: 'https://a', ca: %q}]",

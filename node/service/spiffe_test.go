@@ -1,10 +1,6 @@
 package service_test
 
 import (
-	"crypto"
-	"crypto/ecdsa"
-	"crypto/elliptic"
-	"crypto/rand"
 	"crypto/tls"
 	"crypto/x509"
 	"crypto/x509/pkix"
@@ -19,6 +15,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/certtest"
 	"github.com/iapmesh/iapmesh/node/service"
 )
 
@@ -26,7 +23,7 @@ import (
 type trustDomain struct {
 	*platform
 	name string
-	ca   *x509.Certificate
+	ca   certtest.Certificate
 }
 
 func newTrustDomain(t testing.TB, name string, now time.Time) *trustDomain {
@@ -35,29 +32,14 @@ func newTrustDomain(t testing.TB, name string, now time.Time) *trustDomain {
 	template := &x509.Certificate{SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: name}, IsCA: true,
 		URIs: []*url.URL{{Scheme: "spiffe", Host: name}}, KeyUsage: x509.KeyUsageCertSign, BasicConstraintsValid: true,
 		NotBefore: now.Add(-time.Hour), NotAfter: now.Add(24 * time.Hour)}
-	d.ca = certify(t, template, template, d.key.Public(), d.key)
+	d.ca = certtest.SelfSignedWithKey(template, d.key)
 	return d
-}
-
-func certify(
-	t testing.TB, template, parent *x509.Certificate, public crypto.PublicKey, by crypto.Signer,
-) *x509.Certificate {
-	t.Helper()
-	der, err := x509.CreateCertificate(rand.Reader, template, parent, public, by)
-	if err != nil {
-		t.Fatal(err)
-	}
-	c, err := x509.ParseCertificate(der)
-	if err != nil {
-		t.Fatal(err)
-	}
-	return c
 }
 
 func (d *trustDomain) bundle() string {
 	d.t.Helper()
 	b := spiffebundle.New(spiffeid.RequireTrustDomainFromString(d.name))
-	b.AddX509Authority(d.ca)
+	b.AddX509Authority(d.ca.Certificate)
 	if err := b.AddJWTAuthority(d.id, d.key.Public()); err != nil {
 		d.t.Fatal(err)
 	}
@@ -72,18 +54,13 @@ func (d *trustDomain) bundle() string {
 // svid issues an X509-SVID that is valid for life, starting at from.
 func (d *trustDomain) svid(id string, from time.Time, life time.Duration) *tls.Certificate {
 	d.t.Helper()
-	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
-	if err != nil {
-		d.t.Fatal(err)
-	}
 	uri, err := url.Parse(id)
 	if err != nil {
 		d.t.Fatal(err)
 	}
 
-	c := certify(d.t, &x509.Certificate{SerialNumber: big.NewInt(2), URIs: []*url.URL{uri},
-		KeyUsage: x509.KeyUsageDigitalSignature, NotBefore: from, NotAfter: from.Add(life)}, d.ca, key.Public(), d.key)
-	return &tls.Certificate{Certificate: [][]byte{c.Raw}, PrivateKey: key, Leaf: c}
+	return d.ca.Issue(&x509.Certificate{SerialNumber: big.NewInt(2), URIs: []*url.URL{uri},
+		KeyUsage: x509.KeyUsageDigitalSignature, NotBefore: from, NotAfter: from.Add(life)}).TLS()
 }
 
 func invoicer(d *trustDomain, id string) string {
@@ -195,7 +172,7 @@ func TestX509SVIDAuthenticatesService(t *testing.T) {
 		"expired":             {d.svid(id, m.now.Add(-2*time.Hour), time.Hour), "expired"},
 		"from the future":     {d.svid(id, m.now.Add(time.Hour), time.Hour), "not yet valid"},
 		"by another CA":       {impostor.svid(id, m.now, time.Hour), "unknown authority"},
-		"the CA's own":        {&tls.Certificate{Certificate: [][]byte{d.ca.Raw}, PrivateKey: d.key, Leaf: d.ca}, "CA flag"},
+		"the CA's own":        {d.ca.TLS(), "CA flag"},
 		"counts for too long": {d.svid(id, m.now, 1000*24*time.Hour), "are allowed"},
 	} {
 		t.Run(name, func(t *testing.T) {

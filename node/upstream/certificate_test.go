@@ -1,8 +1,7 @@
 package upstream_test
 
 import (
-	"crypto/ed25519"
-	"crypto/rand"
+	"crypto"
 	"crypto/tls"
 	"crypto/x509"
 	"crypto/x509/pkix"
@@ -16,34 +15,21 @@ import (
 	"testing"
 	"time"
 
+	"github.com/iapmesh/iapmesh/internal/testkit/certtest"
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
 // certificate issues a certificate with the common name localhost. If issuer is nil, it is self-signed.
-func certificate(t *testing.T, issuer *tls.Certificate, change func(*x509.Certificate)) *tls.Certificate {
-	t.Helper()
-	public, key, err := ed25519.GenerateKey(nil)
-	if err != nil {
-		t.Fatal(err)
-	}
-
+func certificate(issuer *tls.Certificate, change func(*x509.Certificate)) *tls.Certificate {
 	c := &x509.Certificate{Subject: pkix.Name{CommonName: "localhost"}, NotAfter: time.Now().Add(time.Hour),
 		IsCA: true, BasicConstraintsValid: true}
 	change(c)
-	out := &tls.Certificate{Leaf: c, PrivateKey: key}
 	if issuer == nil {
-		issuer = out
+		return certtest.SelfSigned(c).TLS()
 	}
 
-	der, err := x509.CreateCertificate(rand.Reader, c, issuer.Leaf, public, issuer.PrivateKey)
-	if err == nil {
-		out.Leaf, err = x509.ParseCertificate(der)
-	}
-	if err != nil {
-		t.Fatal(err)
-	}
-
-	out.Certificate = append([][]byte{der}, issuer.Certificate...)
+	out := certtest.Certificate{Certificate: issuer.Leaf, Key: issuer.PrivateKey.(crypto.Signer)}.Issue(c).TLS()
+	out.Certificate = append(out.Certificate, issuer.Certificate...)
 	return out
 }
 
@@ -51,10 +37,10 @@ func TestCertificateWithoutHostNameMustItselfBeInCA(t *testing.T) {
 	t.Parallel()
 	plain := func(*x509.Certificate) {}
 	named := func(c *x509.Certificate) { c.IPAddresses = []net.IP{net.IPv4(127, 0, 0, 1)} }
-	own := certificate(t, nil, plain)
-	issued := certificate(t, own, plain)
-	expired := certificate(t, nil, func(c *x509.Certificate) { c.NotAfter = time.Now().Add(-time.Hour) })
-	appended := certificate(t, nil, plain)
+	own := certificate(nil, plain)
+	issued := certificate(own, plain)
+	expired := certificate(nil, func(c *x509.Certificate) { c.NotAfter = time.Now().Add(-time.Hour) })
+	appended := certificate(nil, plain)
 	appended.Certificate = append(appended.Certificate, own.Leaf.Raw)
 
 	for name, tc := range map[string]struct {
@@ -63,13 +49,13 @@ func TestCertificateWithoutHostNameMustItselfBeInCA(t *testing.T) {
 	}{
 		"self-signed":              {own, own, ""},
 		"issued, and itself in ca": {issued, issued, ""},
-		"a host, by a chain":       {certificate(t, issued, named), own, ""},
+		"a host, by a chain":       {certificate(issued, named), own, ""},
 		"only its issuer in ca":    {issued, own, "put this certificate itself in ca"},
-		"another of the same name": {certificate(t, nil, plain), own, "unknown authority"},
+		"another of the same name": {certificate(nil, plain), own, "unknown authority"},
 		"another before it":        {appended, own, "unknown authority"},
-		"a host, by another CA":    {certificate(t, nil, named), own, "unknown authority"},
+		"a host, by another CA":    {certificate(nil, named), own, "unknown authority"},
 		"expired":                  {expired, expired, "expired"},
-		"another host": {certificate(t, own, func(c *x509.Certificate) { c.DNSNames = []string{"a.example"} }),
+		"another host": {certificate(own, func(c *x509.Certificate) { c.DNSNames = []string{"a.example"} }),
 			own, "127.0.0.1"},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -95,17 +81,17 @@ func TestVerifyCASkipsOnlyTheHostName(t *testing.T) {
 	otherHost := func(c *x509.Certificate) { c.DNSNames = []string{"a.example"} }
 	expired := func(c *x509.Certificate) { c.NotAfter = time.Now().Add(-time.Hour) }
 	forClients := func(c *x509.Certificate) { c.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth} }
-	ca := certificate(t, nil, nameless)
+	ca := certificate(nil, nameless)
 
 	for name, tc := range map[string]struct {
 		presented *tls.Certificate
 		failure   string
 	}{
-		"no host":            {certificate(t, ca, nameless), ""},
-		"another host":       {certificate(t, ca, otherHost), ""},
-		"another CA":         {certificate(t, nil, nameless), "unknown authority"},
-		"expired":            {certificate(t, ca, expired), "expired"},
-		"client certificate": {certificate(t, ca, forClients), "incompatible key usage"},
+		"no host":            {certificate(ca, nameless), ""},
+		"another host":       {certificate(ca, otherHost), ""},
+		"another CA":         {certificate(nil, nameless), "unknown authority"},
+		"expired":            {certificate(ca, expired), "expired"},
+		"client certificate": {certificate(ca, forClients), "incompatible key usage"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

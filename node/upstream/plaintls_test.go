@@ -5,7 +5,6 @@ import (
 	"bytes"
 	"crypto/aes"
 	"crypto/cipher"
-	"crypto/ed25519"
 	"crypto/hkdf"
 	"crypto/sha256"
 	"crypto/tls"
@@ -28,6 +27,7 @@ import (
 
 	"golang.org/x/crypto/chacha20poly1305"
 
+	"github.com/iapmesh/iapmesh/internal/testkit/certtest"
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
@@ -432,10 +432,8 @@ func TestNewConnectionsPresentTheCurrentClientCertificate(t *testing.T) {
 	g := pool.Group("", []upstream.Member{m})
 
 	for _, serial := range []int64{1, 2} {
-		key := ed25519.NewKeyFromSeed(make([]byte, ed25519.SeedSize))
 		template := &x509.Certificate{SerialNumber: big.NewInt(serial), NotAfter: time.Now().Add(time.Hour)}
-		der := must.Get(x509.CreateCertificate(nil, template, template, key.Public(), key))
-		current.Store(&tls.Certificate{Certificate: [][]byte{der}, PrivateKey: key})
+		current.Store(certtest.SelfSigned(template).TLS())
 
 		if got, _, err := send(t, g, http.MethodGet, ""); got != fmt.Sprint(serial) {
 			t.Errorf("the application saw certificate %q (%v), want %d", got, err, serial)

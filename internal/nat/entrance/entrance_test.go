@@ -21,6 +21,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/feature"
 	"github.com/iapmesh/iapmesh/internal/nat/entrance"
 	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/internal/testkit/certtest"
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
@@ -112,11 +113,7 @@ func newFixture(t *testing.T) *fixture {
 func identityOf(t *testing.T, node string) (*peer.Identity, ed25519.PublicKey) {
 	public, key, _ := ed25519.GenerateKey(nil)
 	template := &x509.Certificate{URIs: []*url.URL{{Scheme: "spiffe", Host: "mesh.test", Path: "/node/r/" + node}}}
-	der, err := x509.CreateCertificate(rand.Reader, template, template, public, key)
-	if err != nil {
-		t.Fatal(err)
-	}
-	id, err := peer.NewIdentity(&tls.Certificate{Certificate: [][]byte{der}, PrivateKey: key})
+	id, err := peer.NewIdentity(certtest.SelfSignedWithKey(template, key).TLS())
 	if err != nil {
 		t.Fatal(err)
 	}

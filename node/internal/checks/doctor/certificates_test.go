@@ -2,7 +2,6 @@ package doctor_test
 
 import (
 	"crypto/ed25519"
-	"crypto/rand"
 	"crypto/tls"
 	"crypto/x509"
 	"crypto/x509/pkix"
@@ -10,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/iapmesh/iapmesh/internal/testkit/certtest"
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node/internal/checks/doctor"
 )
@@ -18,7 +18,7 @@ func TestHostCertificateChainChecks(t *testing.T) {
 	t.Parallel()
 	const day = 24 * time.Hour
 	now := time.Now()
-	public, key, err := ed25519.GenerateKey(nil)
+	_, key, err := ed25519.GenerateKey(nil)
 	must.Do(t, err)
 
 	// issue creates a certificate, which is a CA if no hosts are given. Without a parent, it is self-signed.
@@ -31,11 +31,7 @@ func TestHostCertificateChainChecks(t *testing.T) {
 		if parent == nil {
 			parent = c
 		}
-		der, err := x509.CreateCertificate(rand.Reader, c, parent, public, key)
-		must.Do(t, err)
-		c, err = x509.ParseCertificate(der)
-		must.Do(t, err)
-		return c
+		return certtest.Certificate{Certificate: parent, Key: key}.IssueWithKey(c, key).Certificate
 	}
 
 	root, own := issue("root", nil, 999*day), issue("own", nil, 999*day)

@@ -1,8 +1,6 @@
 package doctor_test
 
 import (
-	"crypto/ed25519"
-	"crypto/rand"
 	"crypto/tls"
 	"crypto/x509"
 	"maps"
@@ -12,7 +10,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/internal/testkit/certtest"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/internal/checks/doctor"
 	"github.com/iapmesh/iapmesh/node/resource"
@@ -23,21 +21,13 @@ type certFiles map[string]*tls.Certificate
 
 // newCertFiles creates a 90-day certificate for each name, with the given number of days left. The returned
 // pool trusts all of them.
-func newCertFiles(t *testing.T, days map[string]int) (certFiles, *x509.CertPool) {
-	t.Helper()
-	public, key, err := ed25519.GenerateKey(nil)
-	must.Do(t, err)
-
+func newCertFiles(days map[string]int) (certFiles, *x509.CertPool) {
 	out, roots := certFiles{}, x509.NewCertPool()
 	for name, left := range days {
-		c := &x509.Certificate{DNSNames: []string{name}, NotBefore: time.Now().AddDate(0, 0, left-90),
-			NotAfter: time.Now().AddDate(0, 0, left)}
-		der, err := x509.CreateCertificate(rand.Reader, c, c, public, key)
-		must.Do(t, err)
-		c, err = x509.ParseCertificate(der)
-		must.Do(t, err)
-		out[name] = &tls.Certificate{Leaf: c, Certificate: [][]byte{der}}
-		roots.AddCert(c)
+		c := certtest.SelfSigned(&x509.Certificate{DNSNames: []string{name},
+			NotBefore: time.Now().AddDate(0, 0, left-90), NotAfter: time.Now().AddDate(0, 0, left)})
+		out[name] = c.TLS()
+		roots.AddCert(c.Certificate)
 	}
 	return out, roots
 }
@@ -54,7 +44,7 @@ func (f certFiles) Shown(name string) (*tls.Certificate, string) {
 func TestEachCertificateOfAWildcardHostIsChecked(t *testing.T) {
 	t.Parallel()
 	view := newTestMesh(t, []string{"*.wild.test", "*.some.test"}, "eu/px").view
-	users, roots := newCertFiles(t, map[string]int{"auth.localhost": 90, "*.wild.test": 3, "a.wild.test": 90,
+	users, roots := newCertFiles(map[string]int{"auth.localhost": 90, "*.wild.test": 3, "a.wild.test": 90,
 		"a.some.test": 90, "b.some.test": 3})
 	hosts := doctor.Hosts{NodeID: "px", Users: users}
 
@@ -80,7 +70,7 @@ func TestExpiryWarningScalesWithCertificateLifetime(t *testing.T) {
 		"a year, 15 days left":  {365 * day, 15 * day, 0},
 		"a year, 13 days left":  {365 * day, 13 * day, 1},
 	} {
-		users, roots := newCertFiles(t, map[string]int{"auth.localhost": 90, "a.test": 90})
+		users, roots := newCertFiles(map[string]int{"auth.localhost": 90, "a.test": 90})
 		now, leaf := time.Now(), users["a.test"].Leaf
 		leaf.NotBefore, leaf.NotAfter = now.Add(tc.left-tc.lifetime), now.Add(tc.left)
 		hosts := doctor.Hosts{NodeID: "px", Users: users}
@@ -100,7 +90,7 @@ func TestRedirectRouteNeedsCertificate(t *testing.T) {
 		w := newTestMesh(t, []string{"old.test"}, "eu/px")
 		r := w.view.Config.Route("r0")
 		r.Upstreams, r.Redirect = []resource.Upstream{}, "https://new.test/"
-		w.nodes["px"].Hosts.Users, _ = newCertFiles(t, map[string]int{"auth.localhost": 90})
+		w.nodes["px"].Hosts.Users, _ = newCertFiles(map[string]int{"auth.localhost": 90})
 
 		got := w.diagnose()
 		wantChecks(t, got, "FINDING certificates host old.test")
@@ -114,7 +104,7 @@ func TestConsoleNeedsNoCertificateForOtherNodesHosts(t *testing.T) {
 	t.Parallel()
 	view := newTestMesh(t, nil, "us/other").view
 	view.Config.Settings.Console.Hosts = []string{"eu.console.test", "us.console.test"}
-	console, roots := newCertFiles(t, map[string]int{"eu.console.test": 90})
+	console, roots := newCertFiles(map[string]int{"eu.console.test": 90})
 	hosts := doctor.Hosts{NodeID: "ctl", Console: console}
 	if got := hosts.Failing(view, time.Now()); len(got) != 1 {
 		t.Errorf("Failing on the only control node = %v, want one warning", got)
@@ -137,7 +127,7 @@ func TestBehindLoadBalancerOnlyExpiryIsFinding(t *testing.T) {
 	t.Parallel()
 	view := newTestMesh(t, []string{"ends.test"}, "eu/px").view
 	view.Config.Settings.TrustedProxies = []string{"192.0.2.0/24"}
-	users, trusted := newCertFiles(t, map[string]int{"auth.localhost": 90, "ends.test": 3})
+	users, trusted := newCertFiles(map[string]int{"auth.localhost": 90, "ends.test": 3})
 	hosts := doctor.Hosts{NodeID: "px", Users: users}
 	for _, roots := range []*x509.CertPool{trusted, x509.NewCertPool()} {
 		wantChecks(t, formatChecks(t, hosts.Check(view, time.Now(), roots)), "NOT_CHECKED certificates host auth.localhost",
@@ -178,9 +168,9 @@ func TestProxiesWithConsoleCertificateAreNamed(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		w := newTestMesh(t, nil, "eu/file", "eu/acme", "eu/other")
 		w.view.Config.Settings.Console.Hosts = []string{"console.admin.test"}
-		wildcard, _ := newCertFiles(t, map[string]int{"*.admin.test": 90})
-		exact, _ := newCertFiles(t, map[string]int{"console.admin.test": 90})
-		parent, _ := newCertFiles(t, map[string]int{"*.test": 90})
+		wildcard, _ := newCertFiles(map[string]int{"*.admin.test": 90})
+		exact, _ := newCertFiles(map[string]int{"console.admin.test": 90})
+		parent, _ := newCertFiles(map[string]int{"*.test": 90})
 		w.nodes["ctl"].Hosts.Proxy = wildcard
 		w.nodes["file"].Hosts.Proxy = wildcard
 		w.nodes["acme"].Hosts.Proxy = acmeCerts{exact}

@@ -1,10 +1,6 @@
 package storedcert_test
 
 import (
-	"crypto/rand"
-	"crypto/tls"
-	"crypto/x509"
-	"encoding/pem"
 	"strings"
 	"testing"
 	"time"
@@ -12,7 +8,6 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/diag/finding"
 	"github.com/iapmesh/iapmesh/internal/testkit/certtest"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/internal/config/storedcert"
 	"github.com/iapmesh/iapmesh/node/resource"
@@ -43,9 +38,7 @@ func TestReviewWriteWarnsAboutCertificateSecretMistakes(t *testing.T) {
 	const global = keyring.GroupProxies
 
 	ca, server := certtest.New("CA", time.Hour, time.Hour), certtest.Server("a", time.Hour, time.Hour, "a.test")
-	caKey := must.Get(tls.X509KeyPair([]byte(ca.PEM), []byte(ca.KeyPEM))).PrivateKey
-	der := must.Get(x509.CreateCertificate(rand.Reader, server.Certificate, ca.Certificate, server.PublicKey, caKey))
-	leaf := string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}))
+	leaf := ca.IssueWithKey(server.Certificate, server.Key).PEM
 	full, lone := leaf+ca.PEM+server.KeyPEM, leaf+server.KeyPEM
 	other := certtest.Server("b", time.Hour, time.Hour, "b.test").WithKey()
 

@@ -2,8 +2,6 @@ package mysql_test
 
 import (
 	"context"
-	"crypto/ed25519"
-	"crypto/rand"
 	"crypto/tls"
 	"crypto/x509"
 	"errors"
@@ -13,6 +11,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/iapmesh/iapmesh/internal/testkit/certtest"
 	"github.com/iapmesh/iapmesh/internal/wire/mysqlwire"
 	"github.com/iapmesh/iapmesh/node/internal/gateway/mysql"
 	"github.com/iapmesh/iapmesh/node/internal/gateway/probe"
@@ -42,19 +41,11 @@ func runProbe(t *testing.T, g *mysql.Gateway, f *fakeServer, config *tls.Config)
 }
 
 // certificateFor returns a server's TLS configuration for host, and the roots that trust its certificate.
-func certificateFor(t *testing.T, host string) (*tls.Config, *x509.CertPool) {
-	t.Helper()
-	public, private, _ := ed25519.GenerateKey(nil)
-	template := &x509.Certificate{DNSNames: []string{host}, NotAfter: time.Now().AddDate(100, 0, 0)}
-	der, err := x509.CreateCertificate(rand.Reader, template, template, public, private)
-	if err != nil {
-		t.Fatal(err)
-	}
-
-	leaf, _ := x509.ParseCertificate(der)
+func certificateFor(host string) (*tls.Config, *x509.CertPool) {
+	cert := certtest.SelfSigned(&x509.Certificate{DNSNames: []string{host}, NotAfter: time.Now().AddDate(100, 0, 0)})
 	roots := x509.NewCertPool()
-	roots.AddCert(leaf)
-	return &tls.Config{Certificates: []tls.Certificate{{Certificate: [][]byte{der}, PrivateKey: private}}}, roots
+	roots.AddCert(cert.Certificate)
+	return &tls.Config{Certificates: []tls.Certificate{*cert.TLS()}}, roots
 }
 
 func TestProbeExplainsLoginFailures(t *testing.T) {
@@ -80,7 +71,7 @@ func TestProbeExplainsLoginFailures(t *testing.T) {
 
 func TestUnverifiedServerGetsADeclinedLogin(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
-		server, roots := certificateFor(t, "db")
+		server, roots := certificateFor("db")
 		cache, refuses := tls.NewLRUClientSessionCache(1), errors.New("refused")
 		for name, config := range map[string]*tls.Config{
 			"trusted":      {ServerName: "db", RootCAs: roots, ClientSessionCache: cache},
@@ -111,7 +102,7 @@ func TestUnverifiedServerGetsADeclinedLogin(t *testing.T) {
 
 func TestAbortedHandshakesStayBelowTheLimit(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
-		server, roots := certificateFor(t, "db")
+		server, roots := certificateFor("db")
 		server.MaxVersion = tls.VersionTLS12
 		g, f := &mysql.Gateway{}, &fakeServer{tls: server}
 		config := &tls.Config{ServerName: "db", RootCAs: roots, MinVersion: tls.VersionTLS13}
