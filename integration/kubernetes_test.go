@@ -23,7 +23,7 @@ func TestKubernetesStreamsOutlastSessionRenewals(t *testing.T) {
 	mesh := nodetest.Start(t, "eu-west")
 	here, there := mesh.In("eu-west"), mesh.AddNode("us-east", "proxy")
 	ana := here.SignIn("ana@example.com")
-	mesh.Eventually("the leader knows who is signed in", func() bool { return len(mesh.SignedIn()) == 1 })
+	mesh.Eventually("the leader lists one signed-in user", func() bool { return len(mesh.SignedIn()) == 1 })
 
 	events := make(chan string, 1)
 	cluster := mesh.Serve(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {

@@ -319,7 +319,7 @@ func TestNodeIsAcceptedOnlyFromSourceCIDRsOfItsKey(t *testing.T) {
 		}
 		return false
 	}
-	mesh.Eventually("it is heard", live)
+	mesh.Eventually("the node is reported as live", live)
 
 	a.Stop()
 	a.DialFrom("127.0.0.3") // simulates a stolen disk that runs at another address
@@ -337,7 +337,7 @@ func TestNodeIsAcceptedOnlyFromSourceCIDRsOfItsKey(t *testing.T) {
 	a.Stop()
 	a.DialFrom("127.0.0.2")
 	a.Start()
-	mesh.Eventually("it is heard again", live)
+	mesh.Eventually("the node is reported as live again", live)
 	a.Serves(ana, http.StatusOK)
 }
 

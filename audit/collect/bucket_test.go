@@ -16,6 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -76,7 +77,8 @@ func TestBucketLetsEveryAggregatorServeAllRecords(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	done := make(chan error)
 	go func() { done <- e.Run(ctx) }()
-	eventually(t, "the aggregator has exported its 310 records", func() bool { return len(exported) == 310 })
+	waittest.Eventually(t, "the aggregator has exported its 310 records",
+		func() bool { return len(exported) == 310 })
 	cancel()
 	<-done
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 )
 
 func TestShippedLogArrivesCompleteAndVerifies(t *testing.T) {
@@ -23,7 +24,7 @@ func TestShippedLogArrivesCompleteAndVerifies(t *testing.T) {
 	n := start(t, "n1", t.TempDir(), func() *server { return agg })
 
 	n.append(t, decisions(0, 3000)...)
-	eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
+	waittest.Eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
 	if got := paths(t, agg.Aggregator, collect.Filter{}); !slices.Equal(got, numbers(0, 3000)) {
 		t.Errorf("stored decisions = %d, want 3000 in order", len(got))
 	}
@@ -108,7 +109,7 @@ func TestBrokenStreamsAndRestartsStoreEachRecordOnce(t *testing.T) {
 
 	for round := range 4 {
 		n.append(t, decisions(1000*round, 1000*round+1000)...)
-		eventually(t, "some records are acknowledged", func() bool { return n.Depth() < 1000 })
+		waittest.Eventually(t, "some records are acknowledged", func() bool { return n.Depth() < 1000 })
 		switch round {
 		case 0, 2: // the aggregator restarts
 			mu.Lock()
@@ -125,7 +126,7 @@ func TestBrokenStreamsAndRestartsStoreEachRecordOnce(t *testing.T) {
 	}
 
 	n.append(t, decisions(4000, 4010)...)
-	eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
+	waittest.Eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
 	if got := paths(t, current().Aggregator, collect.Filter{}); !slices.Equal(got, numbers(0, 4010)) {
 		t.Errorf("%d decisions stored, want 4010", len(got))
 	}
@@ -142,7 +143,7 @@ func TestAggregatorDiscardsUnprovedRecordsAfterCrash(t *testing.T) {
 	agg := serve(t, store)
 	n := start(t, "n1", t.TempDir(), func() *server { return agg })
 	n.append(t, decisions(0, 500)...)
-	eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
+	waittest.Eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
 	n.stop()
 	agg.stop()
 
@@ -206,9 +207,9 @@ func TestVerifyStoreDetectsModifiedSegments(t *testing.T) {
 	agg := serve(t, store)
 	n := start(t, "n1", t.TempDir(), func() *server { return agg })
 	n.append(t, decisions(0, 2000)...)
-	eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
+	waittest.Eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
 	n.append(t, decisions(2000, 2010)...)
-	eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
+	waittest.Eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
 	agg.stop()
 
 	file, whole := segmentWith(t, store, "n1", `"path":"77"`)
@@ -274,7 +275,7 @@ func TestVerificationCombinesLogsOfSeveralAggregators(t *testing.T) {
 	// aggregator then has to start in the middle of the log.
 	for i := range 8 {
 		n.append(t, decisions(1000*i, 1000*i+1000)...)
-		eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
+		waittest.Eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
 	}
 
 	mu.Lock()
@@ -282,7 +283,8 @@ func TestVerificationCombinesLogsOfSeveralAggregators(t *testing.T) {
 	mu.Unlock()
 	first.stop()
 	n.append(t, decisions(8000, 8100)...)
-	eventually(t, "the second aggregator has acknowledged all records", func() bool { return n.Depth() == 0 })
+	waittest.Eventually(t, "the second aggregator has acknowledged all records",
+		func() bool { return n.Depth() == 0 })
 
 	got := paths(t, second.Aggregator, collect.Filter{})
 	if len(got) == 0 || len(got) >= 8100 || got[len(got)-1] != "8099" {

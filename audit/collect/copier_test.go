@@ -13,6 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -89,7 +90,8 @@ func TestCopiesAreSearchableButCountedSeparately(t *testing.T) {
 	var exported receiver
 	export(t, b.Aggregator, exported.send)
 	b.receive(t, newRunFrames(t, run+1, 10, "next ", nil)) // the next run is exported only after all of the first run
-	eventually(t, "the next run is exported", func() bool { return slices.Contains(exported.paths("n1"), "next 9") })
+	waittest.Eventually(t, "the next run is exported",
+		func() bool { return slices.Contains(exported.paths("n1"), "next 9") })
 	if got := exported.paths("n1"); slices.Contains(got, "10") || !slices.Contains(got, "9") {
 		t.Errorf("exported paths = %v, want the aggregator's own records and no copies", got)
 	}
@@ -198,7 +200,8 @@ func TestCopierRejectsForgedOrInvalidPeerData(t *testing.T) {
 
 			b.copyFromPeer(t, &peerLink{peer: honest})
 			b.checkProved(t, 30)
-			eventually(t, "the copier is no longer behind any peer", func() bool { return len(b.copier.Behind()) == 0 })
+			waittest.Eventually(t, "the copier is no longer behind any peer",
+				func() bool { return len(b.copier.Behind()) == 0 })
 		})
 	}
 }

@@ -20,6 +20,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -194,7 +195,8 @@ func (c *copyingAggregator) copyFromPeer(t testing.TB, l *peerLink) *peerLink {
 func (l *peerLink) settle(t testing.TB) *peerLink {
 	t.Helper()
 	until := l.lists.Load() + 3
-	eventually(t, "the copier has finished a comparison with its peer", func() bool { return l.lists.Load() >= until })
+	waittest.Eventually(t, "the copier has finished a comparison with its peer",
+		func() bool { return l.lists.Load() >= until })
 	return l
 }
 

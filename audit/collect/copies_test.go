@@ -13,6 +13,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/collect"
+	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -38,7 +39,7 @@ func TestNodeResumesShippingFromOlderSpoolCopy(t *testing.T) {
 	n.append(t, decisions(0, 100)...)
 
 	var copied string
-	eventually(t, "the spool has been copied without a concurrent rename", func() bool {
+	waittest.Eventually(t, "the spool has been copied without a concurrent rename", func() bool {
 		copied = t.TempDir()
 		return exec.CommandContext(t.Context(), "cp", "-a", dir+"/.", copied).Run() == nil
 	})
@@ -48,12 +49,13 @@ func TestNodeResumesShippingFromOlderSpoolCopy(t *testing.T) {
 	}
 
 	n.append(t, decisions(100, 200)...)
-	eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
+	waittest.Eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
 	n.stop()
 
 	n = start(t, "n1", copied, current)
 	n.append(t, decisions(200, 300)...)
-	eventually(t, "all records, including the copied ones, are acknowledged", func() bool { return n.Depth() == 0 })
+	waittest.Eventually(t, "all records, including the copied ones, are acknowledged",
+		func() bool { return n.Depth() == 0 })
 
 	checkStoredOnce(t, agg.Aggregator, numbers(0, 300))
 	if r := prove(t, agg); !r.OK() {
@@ -81,7 +83,7 @@ func TestTwoProcessesWritingSameRunLoseNoRecords(t *testing.T) {
 	})
 
 	n.append(t, decisions(0, 10)...)
-	eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
+	waittest.Eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
 	current.Swap(nil).stop()
 	n.append(t, decisions(10, 20)...)
 
@@ -111,9 +113,9 @@ func TestTwoProcessesWritingSameRunLoseNoRecords(t *testing.T) {
 
 	current.Store(agg)
 	n.append(t, decisions(20, 30)...)
-	eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
+	waittest.Eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
 	n.append(t, decisions(30, 40)...)
-	eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
+	waittest.Eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
 
 	checkStoredOnce(t, agg.Aggregator, append(numbers(0, 40), numbers(100, 105)...))
 	if r := prove(t, agg); !r.OK() {

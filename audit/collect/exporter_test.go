@@ -17,6 +17,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/collect"
+	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 )
 
 // receiver is a fake export destination that records the entries it receives.
@@ -94,27 +95,31 @@ func TestExportResumesAfterReceiverFailure(t *testing.T) {
 
 	r := &receiver{failing: true}
 	stop := export(t, agg.Aggregator, r.send)
-	eventually(t, "the exporter has made two attempts", func() bool { return r.attempts() >= 2 })
+	waittest.Eventually(t, "the exporter has made two attempts", func() bool { return r.attempts() >= 2 })
 	n2.append(t, decisions(0, 10)...)
-	eventually(t, "all records are acknowledged although the export fails", func() bool { return n1.Depth()+n2.Depth() == 0 })
+	waittest.Eventually(t, "all records are acknowledged although the export fails",
+		func() bool { return n1.Depth()+n2.Depth() == 0 })
 
 	r.fail(false)
-	eventually(t, "all records of n2 are exported", func() bool { return slices.Equal(r.paths("n2"), numbers(0, 10)) })
-	eventually(t, "all records of n1 are exported", func() bool { return slices.Equal(r.paths("n1"), numbers(0, 1200)) })
+	waittest.Eventually(t, "all records of n2 are exported",
+		func() bool { return slices.Equal(r.paths("n2"), numbers(0, 10)) })
+	waittest.Eventually(t, "all records of n1 are exported",
+		func() bool { return slices.Equal(r.paths("n1"), numbers(0, 1200)) })
 
 	// A restarted node begins a new run, and a restarted exporter resumes where it stopped.
 	stop()
 	n1.stop()
 	n1 = start(t, "n1", spool, current)
 	n1.append(t, decisions(1200, 1300)...)
-	eventually(t, "all records are acknowledged", func() bool { return n1.Depth() == 0 })
+	waittest.Eventually(t, "all records are acknowledged", func() bool { return n1.Depth() == 0 })
 
 	agg.stop()
 	agg = serve(t, dir)
 	running.Store(agg)
 	export(t, agg.Aggregator, r.send)
 	n1.append(t, decisions(1300, 1310)...)
-	eventually(t, "every record of n1 is exported exactly once", func() bool { return slices.Equal(r.paths("n1"), numbers(0, 1310)) })
+	waittest.Eventually(t, "every record of n1 is exported exactly once",
+		func() bool { return slices.Equal(r.paths("n1"), numbers(0, 1310)) })
 	if got := r.paths("n2"); !slices.Equal(got, numbers(0, 10)) {
 		t.Errorf("exported paths of n2 = %v, want 0 to 9, each once", got)
 	}
@@ -128,7 +133,7 @@ func TestExportLosesNoRecordsWhenAggregatorIsKilled(t *testing.T) {
 	agg := serve(t, dir)
 	n := start(t, "n1", t.TempDir(), func() *server { return agg })
 	n.append(t, decisions(0, 1200)...)
-	eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
+	waittest.Eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
 
 	var before receiver
 	over := make(chan struct{})
@@ -147,7 +152,8 @@ func TestExportLosesNoRecordsWhenAggregatorIsKilled(t *testing.T) {
 	<-over
 	var after receiver
 	export(t, open(t, killed), after.send)
-	eventually(t, "the last record is exported", func() bool { return slices.Contains(after.paths("n1"), "1199") })
+	waittest.Eventually(t, "the last record is exported",
+		func() bool { return slices.Contains(after.paths("n1"), "1199") })
 
 	first, second := before.paths("n1"), after.paths("n1")
 	if len(first) == 0 || len(second) == 1200 || !slices.Contains(second, first[len(first)-1]) {
@@ -172,7 +178,7 @@ func TestExportLimitsBatchSize(t *testing.T) {
 	}
 
 	n.append(t, records...)
-	eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
+	waittest.Eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
 
 	var sent, largest atomic.Int64
 	export(t, agg.Aggregator, func(_ context.Context, entries []collect.Entry) error {
@@ -185,7 +191,8 @@ func TestExportLimitsBatchSize(t *testing.T) {
 		return nil
 	})
 
-	eventually(t, "all records are exported", func() bool { return sent.Load() == 491 }) // includes the run's start record
+	waittest.Eventually(t, "all records are exported",
+		func() bool { return sent.Load() == 491 }) // includes the run's start record
 	if got := largest.Load(); got > 1<<20+audit.MaxBody {
 		t.Errorf("largest batch = %d bytes, want at most 1 MiB plus one record", got)
 	}
@@ -197,7 +204,7 @@ func TestExportMetrics(t *testing.T) {
 	agg := serve(t, dir)
 	n := start(t, "n1", t.TempDir(), func() *server { return agg })
 	n.append(t, decisions(0, 700)...)
-	eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
+	waittest.Eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
 	n.stop()
 	agg.stop()
 
@@ -220,9 +227,9 @@ func TestExportMetrics(t *testing.T) {
 		}
 	}
 
-	eventually(t, "all wait", counts(0, 701)) // includes the run's start record
+	waittest.Eventually(t, "all wait", counts(0, 701)) // includes the run's start record
 	r.fail(false)
-	eventually(t, "all are sent", counts(701, 0))
+	waittest.Eventually(t, "all are sent", counts(701, 0))
 }
 
 func TestExportContinuesPastDamagedFrame(t *testing.T) {
@@ -231,7 +238,7 @@ func TestExportContinuesPastDamagedFrame(t *testing.T) {
 	agg := serve(t, dir)
 	n := start(t, "n1", t.TempDir(), func() *server { return agg })
 	n.append(t, decisions(0, 10)...)
-	eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
+	waittest.Eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
 
 	files, err := filepath.Glob(filepath.Join(dir, "n1", "*", "*.segment"))
 	if err != nil || len(files) != 1 {
@@ -253,9 +260,11 @@ func TestExportContinuesPastDamagedFrame(t *testing.T) {
 
 	var r receiver
 	export(t, agg.Aggregator, r.send)
-	eventually(t, "the records before the damage are exported", func() bool { return slices.Equal(r.paths("n1"), numbers(0, 10)) })
+	waittest.Eventually(t, "the records before the damage are exported",
+		func() bool { return slices.Equal(r.paths("n1"), numbers(0, 10)) })
 	n.append(t, decisions(10, 20)...)
-	eventually(t, "the records after the damage are exported", func() bool { return slices.Equal(r.paths("n1"), numbers(0, 20)) })
+	waittest.Eventually(t, "the records after the damage are exported",
+		func() bool { return slices.Equal(r.paths("n1"), numbers(0, 20)) })
 }
 
 func TestExportSkipsRecordsThatReceiverRejects(t *testing.T) {
@@ -263,7 +272,7 @@ func TestExportSkipsRecordsThatReceiverRejects(t *testing.T) {
 	agg := serve(t, t.TempDir())
 	n := start(t, "n1", t.TempDir(), func() *server { return agg })
 	n.append(t, decisions(0, 20)...)
-	eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
+	waittest.Eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
 
 	var r receiver
 	var broken atomic.Bool // while true, the receiver rejects every batch
@@ -281,17 +290,19 @@ func TestExportSkipsRecordsThatReceiverRejects(t *testing.T) {
 		return r.send(ctx, entries)
 	})
 
-	eventually(t, "the exporter has made more than 10 attempts", func() bool { return r.attempts() > 10 })
+	waittest.Eventually(t, "the exporter has made more than 10 attempts", func() bool { return r.attempts() > 10 })
 	broken.Store(false)
 	taken := func() []string { return slices.Compact(slices.Sorted(slices.Values(r.paths("n1")))) }
 	want := slices.DeleteFunc(numbers(0, 20), func(path string) bool { return path == "0" || path == "13" })
 	slices.Sort(want)
-	eventually(t, "all records except the rejected ones are exported", func() bool { return slices.Equal(taken(), want) })
+	waittest.Eventually(t, "all records except the rejected ones are exported",
+		func() bool { return slices.Equal(taken(), want) })
 
 	n.append(t, decisions(20, 21)...) // a rejected record that is alone in its batch
-	eventually(t, "record 20 is acknowledged", func() bool { return n.Depth() == 0 })
+	waittest.Eventually(t, "record 20 is acknowledged", func() bool { return n.Depth() == 0 })
 	n.append(t, decisions(21, 22)...)
-	eventually(t, "the record after the rejected one is exported", func() bool { return slices.Contains(taken(), "21") })
+	waittest.Eventually(t, "the record after the rejected one is exported",
+		func() bool { return slices.Contains(taken(), "21") })
 }
 
 // Loki responds with 400 to a batch that contains an old record, and a first export starts with the oldest
@@ -305,7 +316,7 @@ func TestExportSkipsRecordsTooOldForReceiver(t *testing.T) {
 	var oldest, refusals atomic.Int64 // oldest is the path of the oldest record that the receiver accepts
 	stores := func(from, to int) {
 		n.append(t, decisions(from, to)...)
-		eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
+		waittest.Eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
 	}
 	hasAll := func(from, to int) func() bool {
 		return func() bool {
@@ -326,7 +337,7 @@ func TestExportSkipsRecordsTooOldForReceiver(t *testing.T) {
 		return r.send(ctx, entries)
 	})
 
-	eventually(t, "all newer records", hasAll(1100, 2000))
+	waittest.Eventually(t, "all newer records", hasAll(1100, 2000))
 	if first := r.paths("n1")[0]; first == "1999" {
 		t.Error("the newest record was exported first, want an older one: the receiver may reject older records after it")
 	}
@@ -335,7 +346,8 @@ func TestExportSkipsRecordsTooOldForReceiver(t *testing.T) {
 	oldest.Store(2010)
 	before := refusals.Load()
 	stores(2000, 2010)
-	eventually(t, "the receiver has rejected several more batches", func() bool { return refusals.Load() > before+6 })
+	waittest.Eventually(t, "the receiver has rejected several more batches",
+		func() bool { return refusals.Load() > before+6 })
 	stores(2010, 2020)
-	eventually(t, "the records that came later", hasAll(2010, 2020))
+	waittest.Eventually(t, "the records that came later", hasAll(2010, 2020))
 }

@@ -14,6 +14,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/iapmesh/iapmesh/audit/collect"
+	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -113,7 +114,7 @@ func TestShipperFailsOverToHealthyAggregator(t *testing.T) {
 			})
 
 			n.append(t, decisions(0, 100)...)
-			eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
+			waittest.Eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
 			if got := paths(t, far.Aggregator, collect.Filter{}); !slices.Equal(got, numbers(0, 100)) {
 				t.Errorf("decisions on the healthy aggregator = %d, want 100 in order", len(got))
 			}
@@ -148,7 +149,7 @@ func TestShipperFailsBackToNearAggregator(t *testing.T) {
 		t.Helper()
 		n.append(t, decisions(sent, sent+10)...)
 		sent += 10
-		eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
+		waittest.Eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
 	}
 
 	send()
@@ -157,7 +158,7 @@ func TestShipperFailsBackToNearAggregator(t *testing.T) {
 	}
 
 	clock.Add(10)
-	eventually(t, "the shipper has retried the near aggregator", func() bool { return tries.Load() == 2 })
+	waittest.Eventually(t, "the shipper has retried the near aggregator", func() bool { return tries.Load() == 2 })
 	send()
 	clock.Add(10)
 	send()
@@ -172,7 +173,8 @@ func TestShipperFailsBackToNearAggregator(t *testing.T) {
 
 	repaired.Store(true)
 	clock.Add(10)
-	eventually(t, "the shipper has retried the repaired near aggregator", func() bool { return tries.Load() == 3 })
+	waittest.Eventually(t, "the shipper has retried the repaired near aggregator",
+		func() bool { return tries.Load() == 3 })
 	atFar := paths(t, far.Aggregator, collect.Filter{})
 	send()
 	send()
@@ -220,7 +222,7 @@ func TestFallbackAggregatorIsReportedFailingUntilItStoresRecords(t *testing.T) {
 
 	awaitFailing := func(want string) {
 		t.Helper()
-		eventually(t, "failing: "+want, func() bool {
+		waittest.Eventually(t, "failing: "+want, func() bool {
 			clock.Add(30)
 			got := ""
 			for _, f := range n.shipper.Failing() {
@@ -239,5 +241,5 @@ func TestFallbackAggregatorIsReportedFailingUntilItStoresRecords(t *testing.T) {
 	awaitFailing("")
 
 	n.append(t, decisions(0, 10)...)
-	eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
+	waittest.Eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
 }

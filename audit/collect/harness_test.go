@@ -209,7 +209,7 @@ func startWithClock(t testing.TB, name, dir string, cfg collect.ShipperConfig, n
 	shipping, endShipper := context.WithCancel(context.Background())
 	var spoolGroup, shipperGroup sync.WaitGroup
 	spoolGroup.Go(func() { _ = s.Run(spooling) })
-	eventually(t, "the spool has preallocated its segments", func() bool { return s.Bytes() >= 3<<20 })
+	waittest.Eventually(t, "the spool has preallocated its segments", func() bool { return s.Bytes() >= 3<<20 })
 	shipperGroup.Go(func() { _ = shipper.Run(shipping) })
 
 	n := &node{Spool: s, shipper: shipper, stop: sync.OnceFunc(func() {
@@ -254,11 +254,6 @@ func decisions(from, to int) (all []audit.Record) {
 			Actor: audit.Actor{Subject: "okta/1", Email: "ana@example.com", ProvisioningKey: "key1"}})
 	}
 	return all
-}
-
-func eventually(t testing.TB, what string, ok func() bool) {
-	t.Helper()
-	waittest.Eventually(t, what, ok)
 }
 
 // paths returns the paths of the decision records that a query finds.

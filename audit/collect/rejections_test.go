@@ -9,6 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/internal/auditlog/rejections"
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 )
 
 func TestExportCountsRecordsDroppedFromAnAcceptedBatch(t *testing.T) {
@@ -17,7 +18,7 @@ func TestExportCountsRecordsDroppedFromAnAcceptedBatch(t *testing.T) {
 	agg := serve(t, dir)
 	n := start(t, "n1", t.TempDir(), func() *server { return agg })
 	n.append(t, decisions(0, 9)...) // the run's start record makes 10
-	eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
+	waittest.Eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
 	n.stop()
 	agg.stop()
 
@@ -27,7 +28,7 @@ func TestExportCountsRecordsDroppedFromAnAcceptedBatch(t *testing.T) {
 		return nil
 	})
 
-	eventually(t, "the metrics show 7 accepted and 3 refused records", func() bool {
+	waittest.Eventually(t, "the metrics show 7 accepted and 3 refused records", func() bool {
 		got := map[string]float64{}
 		for _, family := range must.Get(registry.Gather()) {
 			got[family.GetName()] = family.Metric[0].GetCounter().GetValue()

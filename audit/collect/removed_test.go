@@ -9,6 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -28,11 +29,11 @@ func TestRemovedAggregatorAcknowledgesNothing(t *testing.T) {
 		},
 	})
 	n.append(t, decisions(0, 10)...)
-	eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
+	waittest.Eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
 
 	var r receiver
 	export(t, servers["other"].Aggregator, r.send)
-	eventually(t, "the other aggregator has all records", func() bool { return len(r.paths("n1")) == 10 })
+	waittest.Eventually(t, "the other aggregator has all records", func() bool { return len(r.paths("n1")) == 10 })
 }
 
 // Aggregators close the connections of a node when it is removed, which is just before the node stops.
@@ -56,7 +57,7 @@ func TestShipperReconnectsForItsLastRecords(t *testing.T) {
 	}
 	n := startWith(t, "n1", t.TempDir(), config)
 	n.append(t, decisions(0, 1)...)
-	eventually(t, "the first record is acknowledged", func() bool { return n.Depth() == 0 })
+	waittest.Eventually(t, "the first record is acknowledged", func() bool { return n.Depth() == 0 })
 
 	(*disconnect.Load())()
 	<-reconnecting

@@ -17,6 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/internal/clock"
 	"github.com/iapmesh/iapmesh/internal/testkit/clocktest"
+	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 )
 
 const day = 24 * time.Hour
@@ -208,7 +209,7 @@ func TestUnexportedRecordsAreDeletedOnlyBySizeLimit(t *testing.T) {
 	a := openWithRetention(t, dir, nil, retention{keep: keepAllBut(len(files)), now: now})
 	r := &receiver{failing: true}
 	export(t, a, r.send)
-	eventually(t, "the exporter has made an attempt", func() bool { return r.attempts() > 0 })
+	waittest.Eventually(t, "the exporter has made an attempt", func() bool { return r.attempts() > 0 })
 
 	deleteOld(t, a)
 	if got := recordSegments(t, dir); !slices.Equal(got, files) {
@@ -216,7 +217,7 @@ func TestUnexportedRecordsAreDeletedOnlyBySizeLimit(t *testing.T) {
 	}
 
 	r.fail(false)
-	eventually(t, "all old files are deleted", func() bool {
+	waittest.Eventually(t, "all old files are deleted", func() bool {
 		deleteOld(t, a)
 		return len(recordSegments(t, dir)) == 0
 	})
@@ -255,7 +256,7 @@ func TestNodeKeepsShippingAfterItsRecordsAreDeleted(t *testing.T) {
 	n.append(t, decisions(0, 100)...)
 
 	var copied string
-	eventually(t, "the spool has been copied without a concurrent rename", func() bool {
+	waittest.Eventually(t, "the spool has been copied without a concurrent rename", func() bool {
 		copied = t.TempDir()
 		return exec.CommandContext(t.Context(), "cp", "-a", spool+"/.", copied).Run() == nil
 	})
@@ -264,16 +265,17 @@ func TestNodeKeepsShippingAfterItsRecordsAreDeleted(t *testing.T) {
 	}
 
 	n.append(t, decisions(100, 200)...)
-	eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
+	waittest.Eventually(t, "all records are acknowledged", func() bool { return n.Depth() == 0 })
 	deleteOld(t, agg.Aggregator)
 	n.append(t, decisions(200, 300)...)
-	eventually(t, "the records after the deletion are acknowledged", func() bool { return n.Depth() == 0 })
+	waittest.Eventually(t, "the records after the deletion are acknowledged",
+		func() bool { return n.Depth() == 0 })
 	checkStoredOnce(t, agg.Aggregator, numbers(200, 300))
 
 	n.stop()
 	n = start(t, "n1", spool, current)
 	n.append(t, decisions(300, 310)...)
-	eventually(t, "the next run is acknowledged", func() bool { return n.Depth() == 0 })
+	waittest.Eventually(t, "the next run is acknowledged", func() bool { return n.Depth() == 0 })
 	checkStoredOnce(t, agg.Aggregator, numbers(200, 310))
 	if r := prove(t, agg); !r.OK() {
 		t.Errorf("verification failed with the findings %v", r.Findings())
@@ -282,7 +284,8 @@ func TestNodeKeepsShippingAfterItsRecordsAreDeleted(t *testing.T) {
 	n.stop()
 	n = start(t, "n1", copied, current)
 	n.append(t, decisions(400, 410)...)
-	eventually(t, "all records of the copied spool are acknowledged", func() bool { return n.Depth() == 0 })
+	waittest.Eventually(t, "all records of the copied spool are acknowledged",
+		func() bool { return n.Depth() == 0 })
 }
 
 // A segment is closed after a day, so that its records can expire without waiting for later ones. If
@@ -302,16 +305,18 @@ func TestExportReadsRecreatedSegment(t *testing.T) {
 	export(t, agg.Aggregator, r.send)
 
 	n1.append(t, decisions(0, 10)...)
-	eventually(t, "the first 10 records are exported", func() bool { return len(r.paths("n1")) == 10 })
+	waittest.Eventually(t, "the first 10 records are exported", func() bool { return len(r.paths("n1")) == 10 })
 
 	ahead.Store(int64(25 * time.Hour))
-	eventually(t, "the aggregator has started a second segment", func() bool { return len(segmentsOf(t, dir, "n1")) == 2 })
+	waittest.Eventually(t, "the aggregator has started a second segment",
+		func() bool { return len(segmentsOf(t, dir, "n1")) == 2 })
 	n2.append(t, decisions(0, 1)...)
-	eventually(t, "the exporter has made another pass", func() bool { return len(r.paths("n2")) == 1 })
+	waittest.Eventually(t, "the exporter has made another pass", func() bool { return len(r.paths("n2")) == 1 })
 
 	deleteOld(t, agg.Aggregator)
 	n1.append(t, decisions(10, 30)...)
-	eventually(t, "the last record is exported", func() bool { return slices.Contains(r.paths("n1"), "29") })
+	waittest.Eventually(t, "the last record is exported",
+		func() bool { return slices.Contains(r.paths("n1"), "29") })
 	if got := r.paths("n1"); !slices.Equal(got, numbers(0, 30)) {
 		t.Errorf("exported paths = %v, want 0 to 29", got)
 	}

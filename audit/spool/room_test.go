@@ -11,6 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/spool"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 )
 
 // fill appends records until the spool refuses one, and returns that error. All appended records are
@@ -25,7 +26,8 @@ func fill(t *testing.T, s *spool.Spool, r func(int) *audit.Record) error {
 			continue
 		}
 		if s.Bytes() < 2*segmentBytes { // the spool is not full; its next segment is just not ready yet
-			eventually(t, "the second segment is allocated", func() bool { return s.Bytes() >= 2*segmentBytes })
+			waittest.Eventually(t, "the second segment is allocated",
+				func() bool { return s.Bytes() >= 2*segmentBytes })
 			continue
 		}
 		if s.Healthy() == nil { // the next segment has become ready in the meantime
@@ -59,7 +61,7 @@ func TestFullSpoolReservesSpaceForDenialsAndGaps(t *testing.T) {
 	appendDurably(t, s, denial(1))
 	s.Gap("billing", "spool full")
 	s.Gap("billing", "spool full")
-	eventually(t, "both gaps are recorded", func() bool { // in one record, or in two if a second boundary fell between them
+	waittest.Eventually(t, "both gaps are recorded", func() bool { // in one record, or in two if a second boundary fell between them
 		var count uint64
 		for _, r := range readUntilProved(t, s, nil, s.RunName(), s.Depth())[s.RunName()].records {
 			if r.Kind == audit.KindGap && r.Gap.Route == "billing" && r.Gap.Reason == "spool full" {
@@ -75,7 +77,7 @@ func TestFullSpoolReservesSpaceForDenialsAndGaps(t *testing.T) {
 	}
 	before := s.Depth()
 	s.Gap("billing", "spool full")
-	eventually(t, "another gap record is written", func() bool { return s.Depth() == before+1 })
+	waittest.Eventually(t, "another gap record is written", func() bool { return s.Depth() == before+1 })
 }
 
 func TestSpoolReusesSpaceOfAcknowledgedRecords(t *testing.T) {
@@ -106,7 +108,7 @@ func TestSpoolReusesSpaceOfAcknowledgedRecords(t *testing.T) {
 		if d := s.Depth(); d != 0 {
 			t.Fatalf("depth after the acknowledgement = %d, want 0", d)
 		}
-		eventually(t, "the spool has free space again", func() bool { return s.Healthy() == nil })
+		waittest.Eventually(t, "the spool has free space again", func() bool { return s.Healthy() == nil })
 	}
 
 	stop()
@@ -189,11 +191,11 @@ func TestSpoolRefusesOnFullDiskAndRecovers(t *testing.T) {
 	cfg := config(t.TempDir())
 	cfg.OpenFile = disk.open
 	s, _ := startSpool(t, cfg)
-	eventually(t, "the next segment is preallocated", func() bool { return s.Bytes() >= 2*segmentBytes })
+	waittest.Eventually(t, "the next segment is preallocated", func() bool { return s.Bytes() >= 2*segmentBytes })
 
 	disk.noSpace.Store(true)
 	// A segment whose space was already allocated may still become ready, so fill the spool repeatedly.
-	eventually(t, "Healthy reports ENOSPC", func() bool {
+	waittest.Eventually(t, "Healthy reports ENOSPC", func() bool {
 		if err := fill(t, s, decision); !fault.Is(err, fault.Exhausted) {
 			t.Fatalf("Append on a full disk: got error %v, want Exhausted", err)
 		}
@@ -202,7 +204,7 @@ func TestSpoolRefusesOnFullDiskAndRecovers(t *testing.T) {
 
 	appendDurably(t, s, denial(1))
 	disk.noSpace.Store(false)
-	eventually(t, "the spool has free space again", func() bool { return s.Healthy() == nil })
+	waittest.Eventually(t, "the spool has free space again", func() bool { return s.Healthy() == nil })
 	appendDurably(t, s, decision(1))
 }
 
@@ -218,10 +220,11 @@ func TestFullSpoolReservesSpaceForLeaderRecords(t *testing.T) {
 				cfg.MaxBytes = 2 * segmentBytes
 			}
 			s, _ := startSpool(t, cfg)
-			eventually(t, "the next segment is preallocated", func() bool { return s.Bytes() >= 2*segmentBytes })
+			waittest.Eventually(t, "the next segment is preallocated",
+				func() bool { return s.Bytes() >= 2*segmentBytes })
 
 			disk.noSpace.Store(fullDisk)
-			eventually(t, "the last segment is full", func() bool {
+			waittest.Eventually(t, "the last segment is full", func() bool {
 				_ = fill(t, s, decision)
 				return !fullDisk || errors.Is(s.Healthy(), syscall.ENOSPC)
 			})

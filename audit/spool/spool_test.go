@@ -152,16 +152,11 @@ func readUntilProved(
 	}
 }
 
-func eventually(t testing.TB, what string, ok func() bool) {
-	t.Helper()
-	waittest.Eventually(t, what, ok)
-}
-
 func TestRecordsAreReadBackInOrderAndProved(t *testing.T) {
 	t.Parallel()
 	s, _ := startSpool(t, config(t.TempDir()))
 	// Wait for more space than the records need.
-	eventually(t, "four segments are preallocated", func() bool { return s.Bytes() >= 4*segmentBytes })
+	waittest.Eventually(t, "four segments are preallocated", func() bool { return s.Bytes() >= 4*segmentBytes })
 
 	var wg sync.WaitGroup
 	for p := range 8 {

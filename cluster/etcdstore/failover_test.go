@@ -213,7 +213,7 @@ func TestHealthyReportsFullEtcdThatPreventsElection(t *testing.T) {
 	alarm.Action = pb.AlarmRequest_DEACTIVATE
 	must.Get(alarms.Alarm(t.Context(), alarm))
 	<-terms
-	waittest.Eventually(t, "health", func() bool { return node.Healthy() == nil })
+	waittest.Eventually(t, "the node is healthy again", func() bool { return node.Healthy() == nil })
 }
 
 // mutedStream is a stream that never receives anything, as if the etcd member were frozen.

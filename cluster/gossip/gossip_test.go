@@ -371,7 +371,7 @@ func TestUnauthenticatedStreamsAreLimited(t *testing.T) {
 
 	// Keep opening connections until the per-address limit is exceeded. A fixed number might not be enough on
 	// a slow machine, because silent connections time out.
-	waittest.Eventually(t, "refusals", func() bool {
+	waittest.Eventually(t, "connections over the per-address limit are refused", func() bool {
 		c, err := net.Dial("tcp", a.addr)
 		if err != nil {
 			t.Fatal(err)

@@ -112,7 +112,7 @@ func TestEmptyMemberHidesStaleStateDuringCatchUp(t *testing.T) {
 				t.Errorf("List after a crash during catch-up returned %d entries and error %v, want Unavailable",
 					len(entries), err)
 			}
-			waittest.Eventually(t, "it waits for a leader", m.Waiting)
+			waittest.Eventually(t, "the member waits for a leader", m.Waiting)
 		})
 	}
 }

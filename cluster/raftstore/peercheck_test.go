@@ -140,7 +140,7 @@ func TestVoterWithLostLogDoesNotVote(t *testing.T) {
 
 			behind := g.restartMember(c.cfg, c.addr)
 			forgetful := restoreDisk(g, old, b.addr)
-			waittest.Eventually(t, "it waits for a leader", forgetful.Waiting)
+			waittest.Eventually(t, "the member with the restored disk waits for a leader", forgetful.Waiting)
 			waittest.Eventually(t, "the lagging member is a candidate that cannot win",
 				func() bool { return behind.State().Role == "candidate" })
 

@@ -108,7 +108,8 @@ func TestRevokeUserByEmailWithoutLeader(t *testing.T) {
 	mesh.Eventually("a read says that it may be stale", says("may be stale", "get", "revocations"))
 	mesh.Eventually("the revocation is signed",
 		says(session.Subject+" is refused now", "revoke", "user", "ana@example.com", "--block"))
-	mesh.Eventually("it has the address", says("applies to the address ana@example.com", "get", "revocations"))
+	mesh.Eventually("the revocation lists the user's address",
+		says("applies to the address ana@example.com", "get", "revocations"))
 	mesh.In("eu-west").EventuallyRefuses(session)
 }
 
@@ -131,7 +132,8 @@ func TestKeyNameIsRevokedWithoutLeader(t *testing.T) {
 		return out.String() + errs.String()
 	}
 
-	mesh.Eventually("the mesh has no leader", func() bool { return strings.Contains(output("get", "revocations"), "may be stale") })
+	mesh.Eventually("the mesh has no leader",
+		func() bool { return strings.Contains(output("get", "revocations"), "may be stale") })
 	mesh.Eventually("the revocations are signed", func() bool {
 		return strings.Contains(output("key", "revoke", "edge", "--cascade", "keep"), "is refused now")
 	})

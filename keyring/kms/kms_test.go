@@ -18,6 +18,7 @@ import (
 	"google.golang.org/grpc/codes"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 	"github.com/iapmesh/iapmesh/keyring/kms"
 )
 
@@ -202,9 +203,8 @@ func TestErrorsIndicateWhetherToRetry(t *testing.T) {
 				_, err := k.Decrypt(ctx, wrapped)
 				held <- err
 			}()
-			for tick := time.NewTicker(time.Millisecond); c.calls.Load() == before && len(held) == 0; {
-				<-tick.C
-			}
+			waittest.Eventually(t, "the service has received the call",
+				func() bool { return c.calls.Load() != before || len(held) != 0 })
 
 			_, err = mustOpen(t, short, c.url).Decrypt(t.Context(), wrapped)
 			wantErrorKind("it hangs", fault.Unavailable, err)

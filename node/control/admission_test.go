@@ -325,7 +325,7 @@ func TestRepeatedJoinIsIdempotent(t *testing.T) {
 	secret = w.issue(nil)
 	k := w.joined(secret, "web-3", "eu-west")
 	w.clock.advance(25 * time.Hour)
-	w.eventually("expiry", func() bool { return w.key(secret.ID()).State == keyring.KeyExpired })
+	w.eventually("the key has expired", func() bool { return w.key(secret.ID()).State == keyring.KeyExpired })
 	if _, err := w.Provision.Join(t.Context(), k.attempt()); err != nil {
 		t.Errorf("repeating a join with an expired key: got error %v, want nil", err)
 	}
@@ -428,7 +428,7 @@ func TestUnconfirmedJoinReturnsKeyUse(t *testing.T) {
 	must.Do(t, err)
 
 	w.clock.advance(keyring.UnconfirmedAfter)
-	w.eventually("departure", func() bool { return w.node(j).State == keyring.NodeLeft })
+	w.eventually("the unconfirmed node has left", func() bool { return w.node(j).State == keyring.NodeLeft })
 	if k := w.key(secret.ID()); k.Uses != 0 || k.State != keyring.KeyActive || len(k.RecentUses) != 0 {
 		t.Errorf("key = %+v, want it active again with no uses", k)
 	}
@@ -498,7 +498,7 @@ func TestSilentNodeExpiresThenRecoversOrLeaves(t *testing.T) {
 	j, gone := w.joined(w.boot, "web-1", "eu-west"), w.joined(w.boot, "web-2", "eu-west")
 
 	w.pass(keyring.ExpireAfter, j, gone)
-	w.eventually("lapse", func() bool {
+	w.eventually("both nodes have expired", func() bool {
 		return w.node(j).State == keyring.NodeExpired && w.node(gone).State == keyring.NodeExpired
 	})
 

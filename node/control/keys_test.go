@@ -45,7 +45,7 @@ func TestIssueAndRotateProvisioningKey(t *testing.T) {
 	w.joined(next, "by-successor", "eu-west")
 
 	w.clock.advance(time.Hour + 2*keyring.Skew)
-	w.eventually("retirement", func() bool { return w.key(secret.ID()).State == keyring.KeyRetired })
+	w.eventually("the old key is retired", func() bool { return w.key(secret.ID()).State == keyring.KeyRetired })
 	_, err = w.Provision.Join(t.Context(), newJoiner(t, secret, "too-late", "eu-west").attempt())
 	wantKind(t, "after the grace", err, fault.Denied, "use its successor "+next.ID())
 	if w.node(old).State != keyring.NodeActive {
@@ -456,7 +456,7 @@ func TestAssertionKeysRotate(t *testing.T) {
 	}
 
 	var next *keyring.SigningKey
-	w.eventually("announcement", func() bool {
+	w.eventually("the next assertion key is announced", func() bool {
 		for _, k := range w.view().Keyring.SigningKeys {
 			if k.Kind == keyring.SigningAssertion && k.State == keyring.SigningAnnounced {
 				next = k
@@ -477,7 +477,7 @@ func TestAssertionKeysRotate(t *testing.T) {
 
 	w.clock.advance(2 * keyring.JWKSMaxAge)
 	w.allNodesReport()
-	w.eventually("promotion",
+	w.eventually("the announced key is active",
 		func() bool { return w.view().Keyring.SigningKeys[next.KID].State == keyring.SigningActive })
 
 	w.clock.advance(keyring.AssertionTokenLife + keyring.Skew)

@@ -172,7 +172,7 @@ func TestPredecessorStaysActiveUntilSuccessorIsApproved(t *testing.T) {
 	w.joined(secret, "in-grace", "eu-west")
 	w.joined(next, "by-successor", "eu-west")
 	w.clock.advance(time.Hour + 2*keyring.Skew)
-	w.eventually("retirement", func() bool { return w.key(secret.ID()).State == keyring.KeyRetired })
+	w.eventually("the old key is retired", func() bool { return w.key(secret.ID()).State == keyring.KeyRetired })
 
 	// A successor cannot be approved once its predecessor has been revoked, but it can still be revoked
 	// itself.

@@ -120,7 +120,7 @@ func TestUnconfirmedNodeSessionKeyIsRevokedOnDeparture(t *testing.T) {
 	must.Do(t, errOf2(w.Provision.Leave(t.Context(), left.id())))
 
 	w.clock.advance(keyring.UnconfirmedAfter)
-	w.eventually("departure", func() bool { return w.node(never).State == keyring.NodeLeft })
+	w.eventually("the unconfirmed node has left", func() bool { return w.node(never).State == keyring.NodeLeft })
 
 	for j, want := range map[*joiner]keyring.SigningState{never: keyring.SigningRevoked,
 		left: keyring.SigningVerifyOnly} {

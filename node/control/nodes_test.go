@@ -138,7 +138,7 @@ func TestQuarantineAndRelease(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	a := w.joined(w.boot, "a", "us-east")
-	w.eventually("membership", func() bool { return w.opens(a, keyring.GroupProxies) })
+	w.eventually("the node has the proxies' group key", func() bool { return w.opens(a, keyring.GroupProxies) })
 
 	_, err := w.Provision.QuarantineNode(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.QuarantineNodeRequest{Node: "a", Reason: "odd"})
@@ -221,12 +221,12 @@ func TestSilentNodeFreesSlotButItsTokensStayValid(t *testing.T) {
 	}
 
 	w.pass(time.Minute, a)
-	w.eventually("lapse", func() bool { return w.node(a).State == keyring.NodeExpired })
+	w.eventually("the silent node has expired", func() bool { return w.node(a).State == keyring.NodeExpired })
 	_, err = w.Provision.Join(t.Context(), newJoiner(t, key, "early", "us-east").attempt())
 	wantKind(t, "its place while it is expired", err, fault.Exhausted, "max_active")
 
 	w.pass(6*24*time.Hour, a)
-	w.eventually("departure", func() bool { return w.node(a).State == keyring.NodeLeft })
+	w.eventually("the silent node has left", func() bool { return w.node(a).State == keyring.NodeLeft })
 	if n := w.node(stays); n.State != keyring.NodeActive {
 		t.Errorf("state of the node that keeps reporting = %s, want active", n.State)
 	}
@@ -256,7 +256,7 @@ func TestManyReturningExpiredNodesRaiseWarning(t *testing.T) {
 		away = append(away, w.joined(key, fmt.Sprint("n", i), "us-east"))
 	}
 	w.clock.advance(keyring.ExpireAfter)
-	w.eventually("lapse", func() bool {
+	w.eventually("all silent nodes have expired", func() bool {
 		return !slices.ContainsFunc(away, func(j *joiner) bool { return w.node(j).State != keyring.NodeExpired })
 	})
 
@@ -328,7 +328,7 @@ func TestNodeWithRouteSelectorDecryptsOnlyOwnGroup(t *testing.T) {
 		keyring.AssertionGroup("eu-west", ""), keyring.GroupControl,
 	}
 
-	w.eventually("audiences", func() bool {
+	w.eventually("each node has the group keys for its audiences", func() bool {
 		return w.opens(narrow, own) && w.opens(other, foreign[1]) && w.opens(wide, foreign[0]) &&
 			w.opens(w.firstNode, foreign[2])
 	})

@@ -66,7 +66,8 @@ func TestRevokeBlockAndLiftForUsersAndSessions(t *testing.T) {
 	_, err = w.revoke(session, "sid-1", false)
 	must.Do(t, err)
 	w.clock.advance(keyring.MaxSession + 2*keyring.Skew)
-	w.eventually("pruning", func() bool { return ring().Revocations[keyring.RevokeSession]["sid-1"] == nil })
+	w.eventually("the session revocation is pruned",
+		func() bool { return ring().Revocations[keyring.RevokeSession]["sid-1"] == nil })
 	if ring().Blocked("okta/ana") == nil {
 		t.Error("the block was pruned along with the session revocation, want it kept")
 	}

@@ -151,7 +151,8 @@ func TestLoadSheddingIsReportedAndRecovers(t *testing.T) {
 	}
 
 	leave()
-	mesh.eventually("room", func() bool { return mesh.get("slow.example.com", "/", nil).StatusCode == http.StatusOK })
+	mesh.eventually("the route accepts requests again",
+		func() bool { return mesh.get("slow.example.com", "/", nil).StatusCode == http.StatusOK })
 	passed.Add(int64(time.Minute))
 	if got := warningTexts(p); got != "" {
 		t.Errorf("warnings a minute later = %q, want none", got)
@@ -208,7 +209,7 @@ func TestStreamsAreShedBeforeFileDescriptorsRunOut(t *testing.T) {
 	mesh.get("billing.example.com", "/", mesh.ana()).echo(t)
 
 	last.Close()
-	mesh.eventually("room", func() bool {
+	mesh.eventually("the proxy accepts another connection", func() bool {
 		_, refusal := open()
 		return refusal == ""
 	})

@@ -5,6 +5,7 @@ import (
 	"context"
 	"crypto/tls"
 	"encoding/pem"
+	"fmt"
 	"log/slog"
 	"net/http"
 	"net/http/httptest"
@@ -20,6 +21,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/iapmesh/iapmesh/internal/testkit/otlp"
+	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 	"github.com/iapmesh/iapmesh/node/tracing"
 )
 
@@ -27,7 +29,6 @@ const (
 	theirTrace = "4bf92f3577b34da6a3ce929d0e0e4736"
 	sampled    = "00-" + theirTrace + "-00f067aa0ba902b7-01"
 	unsampled  = "00-" + theirTrace + "-00f067aa0ba902b7-00"
-	patience   = 2 * time.Minute
 )
 
 func withRatio(ratio float64) *tracing.Tracer {
@@ -167,13 +168,12 @@ func (r *runningTracer) spans(result string) int {
 
 func (r *runningTracer) await(result string, n int) {
 	r.t.Helper()
-	poll := time.NewTicker(10 * time.Millisecond)
-	defer poll.Stop()
-	for deadline := time.Now().Add(patience); r.spans(result) != n; <-poll.C {
-		if time.Now().After(deadline) {
-			r.t.Fatalf("timed out with %d spans counted as %s, want %d", r.spans(result), result, n)
+	waittest.NoError(r.t, fmt.Sprintf("%d spans are counted as %s", n, result), func() error {
+		if got := r.spans(result); got != n {
+			return fmt.Errorf("the count is %d", got)
 		}
-	}
+		return nil
+	})
 }
 
 func write(t *testing.T, path string, data []byte) {

@@ -15,6 +15,7 @@ import (
 	"google.golang.org/grpc/health"
 	"google.golang.org/grpc/health/grpc_health_v1"
 
+	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
@@ -129,9 +130,8 @@ func TestHealthCheckDetectsRecoveredUpstream(t *testing.T) {
 	s.Start()
 	defer s.Close()
 
-	for deadline := time.Now().Add(patience); !first.Healthy(); pool.Check(t.Context(), []*upstream.Group{g}) {
-		if time.Now().After(deadline) {
-			t.Fatal("timed out waiting for a health check to mark the upstream healthy")
-		}
-	}
+	waittest.Eventually(t, "a health check marks the upstream healthy", func() bool {
+		pool.Check(t.Context(), []*upstream.Group{g})
+		return first.Healthy()
+	})
 }

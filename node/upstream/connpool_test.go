@@ -13,6 +13,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
@@ -136,12 +137,12 @@ func TestHealthChecksMoveToNewConnections(t *testing.T) {
 	t.Parallel()
 	for _, protocol := range []string{"http", "https", "h2", "h2c"} {
 		app := startAgingApp(t, protocol)
-		for deadline := time.Now().Add(patience); app.lastUsed.Load() < 3; {
+		waittest.NoError(t, protocol+" health checks use at least the third connection", func() error {
 			app.pool.Check(t.Context(), []*upstream.Group{app.group})
-			if time.Now().After(deadline) {
-				t.Fatalf("%s: health checks still use connection %d, want them to reach at least the third connection",
-					protocol, app.lastUsed.Load())
+			if n := app.lastUsed.Load(); n < 3 {
+				return fmt.Errorf("they still use connection %d", n)
 			}
-		}
+			return nil
+		})
 	}
 }

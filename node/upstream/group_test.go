@@ -16,6 +16,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
@@ -172,14 +173,12 @@ func TestFailedUpstreamIsUsedAgainAfterRecovery(t *testing.T) {
 	s.Start()
 	defer s.Close()
 
-	for deadline := time.Now().Add(patience); !first.Healthy(); {
+	waittest.Eventually(t, "the recovered upstream is healthy", func() bool {
 		if _, _, err := send(t, g, http.MethodGet, ""); err != nil {
 			t.Fatal(err)
 		}
-		if time.Now().After(deadline) {
-			t.Fatal("timed out waiting for the recovered upstream to become healthy")
-		}
-	}
+		return first.Healthy()
+	})
 }
 
 // An application that closes the connection without a response may already have processed the request.

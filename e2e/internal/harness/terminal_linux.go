@@ -83,7 +83,7 @@ func OpenTerminalBy(t *testing.T, cmd *exec.Cmd, start func(*exec.Cmd) error) *T
 func (term *Terminal) Awaits(prompt string) {
 	term.t.Helper()
 	waits := regexp.MustCompile(`(^|\n)` + regexp.QuoteMeta(prompt) + `[^\n]*: $`)
-	Eventually(term.t, time.Minute, "it asks for "+prompt, func() error {
+	Eventually(term.t, time.Minute, "the command asks for "+prompt, func() error {
 		screen := term.screen.String()
 		if !waits.MatchString(screen[term.seen:]) {
 			return errors.New("it does not")

@@ -35,7 +35,7 @@ func Eventually(t testing.TB, within time.Duration, what string, try func() erro
 		}
 		select {
 		case <-deadline:
-			t.Fatalf("timed out waiting until %s: %v", what, err)
+			t.Fatalf("timed out after %s waiting until %s: %v", within, what, err)
 		case <-time.After(min(max(time.Since(began)/10, PollEvery), 10*PollEvery)):
 		}
 	}

@@ -34,6 +34,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/snapshotfile"
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/internal/testkit/tier"
+	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node"
 	"github.com/iapmesh/iapmesh/node/bootstrap"
@@ -114,16 +115,7 @@ func (m *mesh) stop(names ...string) {
 
 func (m *mesh) eventually(what string, try func() error) {
 	m.t.Helper()
-	ticks := time.Tick(50 * time.Millisecond)
-	for deadline := time.Now().Add(nodetest.Patience); ; <-ticks {
-		err := try()
-		if err == nil {
-			return
-		}
-		if time.Now().After(deadline) {
-			m.t.Fatalf("%s: still failing at the deadline: %v", what, err)
-		}
-	}
+	waittest.NoError(m.t, what, try)
 }
 
 // answers requests a path on the application's host with one of the sample's sessions, and returns an error

@@ -147,7 +147,8 @@ func (m *mesh) checkJobToken(file string, want int) {
 	const address = "https://preview.sample.test"
 	req := must.Get(http.NewRequestWithContext(m.t.Context(), http.MethodGet, address, nil))
 	req.Header.Set("Authorization", "Bearer "+string(m.read(file)))
-	m.eventually("the token in "+file, func() error { return m.responds("p1", req, want) })
+	m.eventually("p1 gives the expected response to the token in "+file,
+		func() error { return m.responds("p1", req, want) })
 }
 
 // checkExportAndOwner applies an edit of the latest change's export again. Its base is stale by now, which

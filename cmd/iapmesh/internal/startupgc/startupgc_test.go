@@ -5,7 +5,8 @@ import (
 	"runtime/debug"
 	"runtime/metrics"
 	"testing"
-	"time"
+
+	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 )
 
 func currentGOGC() uint64 {
@@ -33,11 +34,7 @@ func TestFirstCollectionRestoresDefault(t *testing.T) {
 	}
 
 	runtime.GC()
-	for deadline := time.Now().Add(time.Minute); currentGOGC() != 100; runtime.Gosched() {
-		if time.Now().After(deadline) {
-			t.Fatalf("GOGC is still %d after a collection, want 100", currentGOGC())
-		}
-	}
+	waittest.Eventually(t, "GOGC is 100 again after a collection", func() bool { return currentGOGC() == 100 })
 }
 
 func TestGOGCEnvironmentVariableTakesPrecedence(t *testing.T) {
