@@ -130,8 +130,8 @@ func TestRestoreKeepsRevocationsMadeAfterSnapshot(t *testing.T) {
 	}
 	mesh.ForgeKey("forged")
 	if err := mesh.TryJoin("late-0", "forged"); !fault.Is(err, fault.Unauthenticated) ||
-		strings.Contains(err.Error(), "operator") {
-		t.Errorf("join with a forged key: got error %v, want Unauthenticated without a mention of the operator", err)
+		strings.Contains(err.Error(), "an administrator must check it") {
+		t.Errorf("join with a forged key: got error %v, want Unauthenticated without a mention of the restore", err)
 	}
 
 	if got := mesh.Node("loyal-1").Node.State; got != iapmeshv1.NodeState_NODE_STATE_QUARANTINED {

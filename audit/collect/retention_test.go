@@ -237,11 +237,14 @@ func TestUnexportedRecordsAreDeletedOnlyBySizeLimit(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+	var deleted float64
 	for _, f := range families {
-		if f.GetName() == "iapmesh_audit_aggregator_deleted_unexported_total" &&
-			f.Metric[0].GetCounter().GetValue() != 1802 {
-			t.Errorf("deleted_unexported_total = %v, want 1802", f)
+		if f.GetName() == "iapmesh_audit_aggregator_deleted_unexported_total" {
+			deleted = f.Metric[0].GetCounter().GetValue()
 		}
+	}
+	if deleted != 1802 {
+		t.Errorf("deleted_unexported_total = %v, want 1802", deleted)
 	}
 }
 

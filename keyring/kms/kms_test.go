@@ -263,7 +263,15 @@ func TestUnreachableServiceIsRetryable(t *testing.T) {
 				name, fault.KindOf(err), err)
 		}
 	}
-	all["gcp"].hang.Store(true)
+
+	// GCP uses gRPC, so there is no HTTP transport to replace. Its service stops answering instead.
+	silent := all["gcp"]
+	silent.hang.Store(true)
+	config := silent.config
+	config.Timeout = 200 * time.Millisecond
+	if _, err := mustOpen(t, config, silent.url).Decrypt(t.Context(), []byte("x")); !fault.Is(err, fault.Unavailable) {
+		t.Errorf("gcp: Decrypt with a silent service: error kind = %v, want Unavailable: %v", fault.KindOf(err), err)
+	}
 }
 
 type roundTripper func(*http.Request) (*http.Response, error)

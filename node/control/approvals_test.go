@@ -58,7 +58,7 @@ func (w *requestFixture) addProxy(lacks ...string) string {
 
 func (w *requestFixture) revokes(req *iapmeshv1.RevokeRequest) {
 	w.t.Helper()
-	must.Do(w.t, errOf(w.Provision.Revoke(w.t.Context(), "admin/ana", req)))
+	must.Do(w.t, errOf3(w.Provision.Revoke(w.t.Context(), "admin/ana", req)))
 }
 
 func TestApprovalCannotBeRepeatedAfterMembershipEnds(t *testing.T) {

@@ -65,7 +65,7 @@ func TestGossipKeyRotatesInPhasesAfterRevocation(t *testing.T) {
 	}
 
 	w.allNodesReport()
-	must.Do(t, errorOf3(w.Provision.Revoke(t.Context(), "admin/ana",
+	must.Do(t, errOf3(w.Provision.Revoke(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "web-1"})))
 	w.eventually("the revoked node can no longer open the gossip group", func() bool { return !w.opens(gone, keyring.GroupGossip) })
 	install := w.eventuallyPhase(stays, keyring.RingInstall, 2, false)
@@ -108,7 +108,7 @@ func TestRevocationDuringGossipRotationReplacesBothKeys(t *testing.T) {
 	w.eventuallyPhase(stays, keyring.RingUse, 2, true)
 	known := w.ring(gone)
 
-	must.Do(t, errorOf3(w.Provision.Revoke(t.Context(), "admin/ana",
+	must.Do(t, errOf3(w.Provision.Revoke(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "web-1"})))
 	three := w.eventuallyPhase(stays, keyring.RingInstall, 3, false)
 	if !bytes.Equal(three[0], install[1]) || !bytes.Equal(three[1], install[0]) || w.ring(gone) != nil {

@@ -290,7 +290,7 @@ func TestAnnouncedAssertionKeyActivatesAfterDepartureThenIsReplaced(t *testing.T
 		return nil
 	}
 
-	must.Do(t, errorOf3(w.Secrets.RotateSigningKeys(t.Context(), "admin/ana", &iapmeshv1.RotateSigningKeysRequest{
+	must.Do(t, errOf3(w.Secrets.RotateSigningKeys(t.Context(), "admin/ana", &iapmeshv1.RotateSigningKeysRequest{
 		Region: "us-east", Kind: iapmeshv1.SigningKeyKind_SIGNING_KEY_KIND_ASSERTION})))
 	w.eventually("an assertion key is announced", func() bool { return announced() != nil })
 	known := announced().KID

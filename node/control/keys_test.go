@@ -72,7 +72,7 @@ func TestKeyNameIsUniqueAmongUsableKeys(t *testing.T) {
 	w := start(t)
 	named := func(r *iapmeshv1.IssueKeyRequest) { r.Name = "fleet" }
 	issueDuplicate := func() error {
-		return errorOf3(w.Provision.IssueKey(t.Context(), "admin/ana", &iapmeshv1.IssueKeyRequest{PublicKey: public(newKey(t)),
+		return errOf3(w.Provision.IssueKey(t.Context(), "admin/ana", &iapmeshv1.IssueKeyRequest{PublicKey: public(newKey(t)),
 			Name: "fleet", Grants: []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY}}))
 	}
 
@@ -80,10 +80,10 @@ func TestKeyNameIsUniqueAmongUsableKeys(t *testing.T) {
 	wantKind(t, "beside an active one", issueDuplicate(), fault.Conflict,
 		"key "+first.ID()+` already has the name "fleet" and is active: rotate or revoke that key`)
 
-	must.Do(t, errOf(w.Provision.SuspendKey(t.Context(), "admin/ana", "fleet", "")))
+	must.Do(t, errOf3(w.Provision.SuspendKey(t.Context(), "admin/ana", "fleet", "")))
 	wantKind(t, "beside a suspended one", issueDuplicate(), fault.Conflict,
 		first.ID()+` already has the name "fleet" and is suspended`)
-	must.Do(t, errOf(w.Provision.ResumeKey(t.Context(), "admin/ana", "fleet")))
+	must.Do(t, errOf3(w.Provision.ResumeKey(t.Context(), "admin/ana", "fleet")))
 
 	next, err := keyring.GenerateKey(w.pin, nil)
 	must.Do(t, err)
@@ -326,7 +326,7 @@ func TestSetSecretValidatesAndEncryptsForProxies(t *testing.T) {
 		t.Errorf("user secret after the update = %q, %v; want \"later\"", got, err)
 	}
 
-	must.Do(t, errorOf3(w.Provision.Revoke(t.Context(), "admin/ana",
+	must.Do(t, errOf3(w.Provision.Revoke(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "web-1"})))
 	w.eventually("the revoked proxy can no longer decrypt the proxies' group", func() bool { return !w.opens(proxy, keyring.GroupProxies) })
 	if fresh, err := (seal.Member{Node: w.firstNode.id(), Key: w.firstNode.sealing}).Open(w.view().Keyring,
@@ -335,8 +335,6 @@ func TestSetSecretValidatesAndEncryptsForProxies(t *testing.T) {
 			len(fresh), err)
 	}
 }
-
-func errorOf3[A, B any](_ A, _ B, err error) error { return err }
 
 func TestSessionKeyActivatesOnceAllLiveNodesAcknowledge(t *testing.T) {
 	t.Parallel()

@@ -100,13 +100,13 @@ func TestLostCommitsRestoreDenialsButNotGrants(t *testing.T) {
 		"eu-west"), w.joined(w.boot, "old", "eu-west")
 	proxy, idle := w.joined(w.boot, "px",
 		"eu-west"), w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.Name = "idle" })
-	must.Do(t, errOf(w.Provision.SuspendKey(ctx, "admin/ana", idle.ID(), "")))
+	must.Do(t, errOf3(w.Provision.SuspendKey(ctx, "admin/ana", idle.ID(), "")))
 	bob, err := w.Provision.IssueAdmin(txn.WithCaller(ctx, "admin/ana"), adminRequest(t, "bob"))
 	must.Do(t, err)
 
 	revoke := func(target iapmeshv1.RevokeTarget, value string, block bool) {
 		t.Helper()
-		must.Do(t, errOf(w.Provision.Revoke(ctx, "admin/ana",
+		must.Do(t, errOf3(w.Provision.Revoke(ctx, "admin/ana",
 			&iapmeshv1.RevokeRequest{Target: target, Value: value, Block: block})))
 	}
 	const onUser, onSession = iapmeshv1.RevokeTarget_REVOKE_TARGET_USER,
@@ -120,8 +120,8 @@ func TestLostCommitsRestoreDenialsButNotGrants(t *testing.T) {
 	session := strings.Repeat("ab", 16)
 	revoke(onSession, session, false)
 	must.Do(t, errOf4(w.Provision.RevokeKey(ctx, "admin/ana", &iapmeshv1.RevokeKeyRequest{Key: stolen.ID()})))
-	must.Do(t, errOf(w.Provision.SuspendKey(ctx, "admin/ana", doubtful.ID(), "")))
-	must.Do(t, errOf(w.Provision.ResumeKey(ctx, "admin/ana", idle.ID())))
+	must.Do(t, errOf3(w.Provision.SuspendKey(ctx, "admin/ana", doubtful.ID(), "")))
+	must.Do(t, errOf3(w.Provision.ResumeKey(ctx, "admin/ana", idle.ID())))
 	revoke(onNode, thief.id(), false)
 	must.Do(t, errOf2(w.Provision.QuarantineNode(txn.WithCaller(ctx, "admin/ana"),
 		&iapmeshv1.QuarantineNodeRequest{Node: odd.id(), Reason: "odd"})))

@@ -46,7 +46,7 @@ func TestNodeWithManySessionKeysIsRevokedImmediately(t *testing.T) {
 		wantKind(t, "one more", announce(j), fault.Exhausted, "valid session keys")
 	}
 
-	must.Do(t, errorOf3(w.Provision.Revoke(t.Context(), "admin/ana",
+	must.Do(t, errOf3(w.Provision.Revoke(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "stolen"})))
 	_, err := w.Provision.QuarantineNode(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.QuarantineNodeRequest{Node: "held", Reason: "odd"})

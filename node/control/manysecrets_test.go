@@ -114,7 +114,7 @@ func (w *fixture) holdReencryption() (release func()) {
 
 func (w *fixture) revokeNode(j *joiner) {
 	w.t.Helper()
-	must.Do(w.t, errorOf3(w.Provision.Revoke(w.t.Context(), "admin/ana",
+	must.Do(w.t, errOf3(w.Provision.Revoke(w.t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: j.id()})))
 }
 
@@ -213,13 +213,13 @@ func TestNewSecretIsNotEncryptedToRevokedNodesKey(t *testing.T) {
 	}{
 		"an administrator's": {proxies, func(w *fixture) error { return w.setSecret("new", []byte("x")) }},
 		"the key of a new CA": {controls, func(w *fixture) error {
-			return errorOf3(w.Secrets.RotateAuthority(w.t.Context(), "admin/ana", false))
+			return errOf3(w.Secrets.RotateAuthority(w.t.Context(), "admin/ana", false))
 		}},
 		"a restored one": {proxies, func(w *fixture) error {
 			w.fill(proxies, appSecrets("app-", 1))
 			saved := w.saved()
 			w.commit(store.Txn{Deletes: []string{state.SecretPath(proxies, keyring.UserSecret("app-0"))}})
-			return errorOf3(w.Restores.Restore(w.t.Context(), "admin/ana", w.signed(saved)))
+			return errOf3(w.Restores.Restore(w.t.Context(), "admin/ana", w.signed(saved)))
 		}},
 		"the key for SAML": {proxies, func(w *fixture) error {
 			v := *w.view()
@@ -414,7 +414,7 @@ func TestSnapshotTakenDuringRotationRestoresAllSecrets(t *testing.T) {
 	must.Do(t, w.view().Keyring.Closed())
 
 	w.runs(w.firstNode, feature.All().Names())
-	must.Do(t, errorOf3(w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))))
+	must.Do(t, errOf3(w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))))
 	w.wantReadable("after the restore", w.firstNode, values)
 	w.wantInUse(feature.ManySecrets)
 }

@@ -199,8 +199,6 @@ func TestQuarantineAndRelease(t *testing.T) {
 	}
 }
 
-func errOf[A, B any](_ A, _ B, err error) error { return err }
-
 func TestSilentNodeFreesSlotButItsTokensStayValid(t *testing.T) {
 	t.Parallel()
 	w := start(t)

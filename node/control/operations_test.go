@@ -410,7 +410,7 @@ func TestCascadeOfOlderReleaseIsReportedAndCompleted(t *testing.T) {
 func TestNextLeaderFinishesInterruptedRestoreConfirmation(t *testing.T) {
 	t.Parallel()
 	w := newLargeMesh(t, 3, 1)
-	must.Do(t, errOf(w.Restores.Restore(t.Context(), "admin/ana", w.signed(w.saved()))))
+	must.Do(t, errOf3(w.Restores.Restore(t.Context(), "admin/ana", w.signed(w.saved()))))
 	digest := restore.Status(w.view()).ListDigest
 	confirm := func(except ...string) error {
 		return errOf2(w.Restores.ConfirmRestoration(t.Context(), "admin/ana", digest, except, true))
@@ -450,7 +450,7 @@ func TestLeaderFinishesRotationOfSessionKeys(t *testing.T) {
 	t.Parallel()
 	w := newLargeMesh(t, txn.FullBatch+5, 1)
 	w.interrupt(state.PrefixOperation, func() error {
-		return errOf(w.Secrets.RotateSigningKeys(t.Context(), "admin/ana",
+		return errOf3(w.Secrets.RotateSigningKeys(t.Context(), "admin/ana",
 			&iapmeshv1.RotateSigningKeysRequest{Kind: iapmeshv1.SigningKeyKind_SIGNING_KEY_KIND_SESSION}))
 	})
 	w.clock.advance(time.Minute)
@@ -533,8 +533,8 @@ func TestInterruptedSuspensionAndResumption(t *testing.T) {
 	for range 24 {
 		keys = append(keys, w.successor("edge", time.Hour))
 	}
-	suspend := func() error { return errOf(w.Provision.SuspendKey(t.Context(), "admin/ana", "edge", "odd")) }
-	resume := func() error { return errOf(w.Provision.ResumeKey(t.Context(), "admin/ana", "edge")) }
+	suspend := func() error { return errOf3(w.Provision.SuspendKey(t.Context(), "admin/ana", "edge", "odd")) }
+	resume := func() error { return errOf3(w.Provision.ResumeKey(t.Context(), "admin/ana", "edge")) }
 	wantSuspended := func(want int) {
 		t.Helper()
 		w.round(true)
@@ -579,7 +579,7 @@ func TestLeaderEndsMembershipsOfRevokedApprover(t *testing.T) {
 	must.Do(t, w.answer("cem", other, approve))
 
 	w.interrupt(state.PrefixOperation, func() error {
-		return errOf(w.Provision.Revoke(t.Context(), "admin/ana", &iapmeshv1.RevokeRequest{
+		return errOf3(w.Provision.Revoke(t.Context(), "admin/ana", &iapmeshv1.RevokeRequest{
 			Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_USER, Value: "okta/bob", EndApproved: true}))
 	})
 	w.eventually("the audit log records that the membership was withdrawn", func() bool {

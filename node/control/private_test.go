@@ -31,7 +31,7 @@ func (w *regionFixture) tryIssue(adjust func(*iapmeshv1.IssueKeyRequest)) error 
 	req := &iapmeshv1.IssueKeyRequest{PublicKey: public(newKey(w.t)), Name: "another"}
 	private(req)
 	adjust(req)
-	return errorOf3(w.Provision.IssueKey(w.t.Context(), "admin/ana", req))
+	return errOf3(w.Provision.IssueKey(w.t.Context(), "admin/ana", req))
 }
 
 func (w *regionFixture) tryJoin(key keyring.ProvisioningSecret, name, region string) (*joiner, error) {

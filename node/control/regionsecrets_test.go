@@ -102,14 +102,19 @@ func TestRegionSecretIsReadableOnlyInItsRegion(t *testing.T) {
 	}
 
 	// A user's secret with the same name as an assertion key is stored separately.
+	checked := 0
 	for kid, k := range w.view().Keyring.SigningKeys {
 		if key := w.view().Keyring.Secrets[usGroup+"/"+kid]; k.Kind == keyring.SigningAssertion && key != nil {
+			checked++
 			must.Do(t, errOf2(w.set(kid, "us-east", "no key")))
 			must.Do(t, w.unset(kid, "us-east"))
 			if w.view().Keyring.Secrets[usGroup+"/"+kid] != key {
 				t.Error("setting and deleting a secret with the same name changed the assertion key")
 			}
 		}
+	}
+	if checked == 0 {
+		t.Errorf("group %s holds no assertion key, want at least one to check", usGroup)
 	}
 
 	// Revoke the region's only proxy while there are more secrets than fit in one commit.
@@ -180,11 +185,11 @@ func TestMoveSharedSecretToOneRegion(t *testing.T) {
 	saved := w.saved()
 	must.Do(t, w.unset("lost", "us-east"))
 	must.Do(t, errOf2(w.Secrets.RotateRecipientGroup(t.Context(), "admin/ana", usGroup)))
-	must.Do(t, errorOf3(w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))))
+	must.Do(t, errOf3(w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))))
 	w.confirm()
 	w.eventually("the us-east proxy can read the restored secret", func() bool { return w.reads(us, "lost") == "saved" })
 
-	must.Do(t, errorOf3(w.Restores.Restore(t.Context(), "admin/ana", w.signed(shared))))
+	must.Do(t, errOf3(w.Restores.Restore(t.Context(), "admin/ana", w.signed(shared))))
 	if w.view().Keyring.Secrets[keyring.GroupProxies+"/"+keyring.UserSecret("orders")] != nil ||
 		w.reads(w.firstNode, "orders") != "new" {
 		t.Error("restoring an older snapshot brought back the shared secret or lost the regional value")

@@ -321,7 +321,7 @@ func TestUserCannotSuppressSelfApprovalAlert(t *testing.T) {
 			w.steps(id), w.pendingWebhooks(), err)
 	}
 
-	must.Do(t, errOf(w.Provision.Revoke(t.Context(), "okta",
+	must.Do(t, errOf3(w.Provision.Revoke(t.Context(), "okta",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_USER, Value: "okta/ana"})))
 	w.run(w.service.Run)
 	w.eventually("the audit log records the end of the membership", func() bool { return len(w.steps(id)) == 3 })
@@ -334,7 +334,7 @@ func TestUserCannotSuppressSelfApprovalAlert(t *testing.T) {
 func TestMembershipEndsAfterRevocationRestoreOrGroupDeletion(t *testing.T) {
 	t.Parallel()
 	revoke := func(w *requestFixture, target iapmeshv1.RevokeTarget, value string) {
-		must.Do(w.t, errOf(w.Provision.Revoke(w.t.Context(), "admin/ana", &iapmeshv1.RevokeRequest{Target: target, Value: value})))
+		must.Do(w.t, errOf3(w.Provision.Revoke(w.t.Context(), "admin/ana", &iapmeshv1.RevokeRequest{Target: target, Value: value})))
 	}
 
 	for why, end := range map[string]func(w *requestFixture){
@@ -351,7 +351,7 @@ func TestMembershipEndsAfterRevocationRestoreOrGroupDeletion(t *testing.T) {
 			must.Do(w.t, errOf2(w.Delete(w.t.Context(), "admin/ana", resource.Ref{Kind: "TemporaryGroup", Name: "root"})))
 		},
 		"was restored": func(w *requestFixture) {
-			must.Do(w.t, errOf(w.Restores.Restore(w.t.Context(), "admin/ana", w.signed(w.saved()))))
+			must.Do(w.t, errOf3(w.Restores.Restore(w.t.Context(), "admin/ana", w.signed(w.saved()))))
 		},
 		"lost changes": func(w *requestFixture) {
 			at := w.view().Revision

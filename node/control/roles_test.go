@@ -112,8 +112,8 @@ func TestOnlyOwnersReleaseSensitiveNodesOrResumeControlKeys(t *testing.T) {
 
 	w.suspend(controlKey.ID())
 	w.suspend(plain.ID())
-	wantKind(t, "a key that grants control", errOf(w.Provision.ResumeKey(operator, "admin/ana", controlKey.ID())),
+	wantKind(t, "a key that grants control", errOf3(w.Provision.ResumeKey(operator, "admin/ana", controlKey.ID())),
 		fault.Denied, needsOwner)
-	must.Do(t, errOf(w.Provision.ResumeKey(owner, "admin/ana", controlKey.ID())))
-	must.Do(t, errOf(w.Provision.ResumeKey(operator, "admin/ana", plain.ID())))
+	must.Do(t, errOf3(w.Provision.ResumeKey(owner, "admin/ana", controlKey.ID())))
+	must.Do(t, errOf3(w.Provision.ResumeKey(operator, "admin/ana", plain.ID())))
 }

@@ -205,7 +205,7 @@ func TestScheduleKeyRejectsInvalidRequests(t *testing.T) {
 	id := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.Name = "edge" }).ID()
 	week := durationpb.New(7 * 24 * time.Hour)
 	gone := w.joined(w.boot, "gone", "eu-west")
-	must.Do(t, errorOf3(w.Provision.Revoke(t.Context(), "admin/ana",
+	must.Do(t, errOf3(w.Provision.Revoke(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "gone"})))
 
 	for name, tc := range map[string]struct {

@@ -227,7 +227,7 @@ func TestSSHCARotation(t *testing.T) {
 	us, leaving := w.proxyIn("us-east", "us-1"), w.proxyIn("us-east", "us-2")
 	before, home, old := w.withRoutes().ca("build"), w.trustedCAFile("home"), w.signer(us)
 
-	must.Do(t, errorOf3(w.Secrets.RotateSigningKeys(t.Context(), "admin/ana",
+	must.Do(t, errOf3(w.Secrets.RotateSigningKeys(t.Context(), "admin/ana",
 		&iapmeshv1.RotateSigningKeysRequest{Force: true})))
 	w.pass(48 * time.Hour)
 	if w.settled(); w.trustedCAFile("build") != before.TrustedUserCaKeys {
@@ -377,7 +377,7 @@ func TestRestoreKeepsCurrentSSHCA(t *testing.T) {
 	w.rotateCA("us-east", true)
 	file, home := w.trustedCAFile("build"), w.trustedCAFile("home")
 
-	must.Do(t, errorOf3(w.Restores.Restore(t.Context(), "admin/ana", w.signed(snapshot))))
+	must.Do(t, errOf3(w.Restores.Restore(t.Context(), "admin/ana", w.signed(snapshot))))
 	w.settled() // the restore has quarantined all proxies at this point
 	w.confirm()
 	w.settled()

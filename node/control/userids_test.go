@@ -71,7 +71,7 @@ func (w *fixture) setKnownUsers(users ...identity.Identity) {
 func (w *fixture) blocks(account string, addresses ...*iapmeshv1.BlockedAddress) keyring.BlockedAddresses {
 	w.t.Helper()
 	w.clock.advance(time.Minute)
-	must.Do(w.t, errorOf3(w.Provision.Revoke(w.t.Context(), "admin/ana",
+	must.Do(w.t, errOf3(w.Provision.Revoke(w.t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: user, Value: account, Block: true, Addresses: addresses})))
 	return w.view().Keyring.Blocked(account).Addresses
 }
@@ -216,7 +216,7 @@ func TestBlockRecordsUsersEmailAddresses(t *testing.T) {
 	w.KnownUsers = func(context.Context) ([]identity.Identity, error) { return nil, errors.New("no disk") }
 	want(w.blocks("corp/ana", &iapmeshv1.BlockedAddress{Email: "ana@example.com"}), "[]")
 
-	err := errorOf3(w.Provision.Revoke(t.Context(), "admin/ana", &iapmeshv1.RevokeRequest{Target: user, Value: "corp/x",
+	err := errOf3(w.Provision.Revoke(t.Context(), "admin/ana", &iapmeshv1.RevokeRequest{Target: user, Value: "corp/x",
 		Block: true, Addresses: []*iapmeshv1.BlockedAddress{{Email: "a\tb"}}}))
 	wantKind(t, "a tab in an address", err, fault.Invalid, "control characters")
 	if used := w.view().FeaturesInUse(); len(used) > 0 {
@@ -279,7 +279,7 @@ func TestMeshUpgradedFrom02KeepsSAMLNameIDFormat(t *testing.T) {
 	w.write(state.PutNameIDDefaults(fresh))
 	must.Do(t, errOf2(w.Apply(t.Context(), "admin/ana",
 		&iapmeshv1.ApplyRequest{Delete: []string{"IdentityProvider/corp", "Route/payroll"}})))
-	must.Do(t, errorOf3(w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))))
+	must.Do(t, errOf3(w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))))
 	w.wantUnspecified("after the restore of a snapshot of 0.2", w.view(), "corp", "during")
 }
 

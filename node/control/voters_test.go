@@ -117,7 +117,7 @@ func TestControlNodesArePromotedWhenSteadyAndInOddNumbers(t *testing.T) {
 
 	// One of three active voters can be revoked, which also removes it from Raft. Revoking a second one would
 	// lose the quorum.
-	must.Do(t, errorOf3(w.Provision.Revoke(t.Context(), "admin/ana",
+	must.Do(t, errOf3(w.Provision.Revoke(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "control-2"})))
 	w.eventually("the revoked node is removed from Raft", func() bool { m, _ := e.votes(second); return !m })
 	_, _, err := w.Provision.Revoke(t.Context(), "admin/ana",

@@ -132,7 +132,7 @@ func TestSecretsStayReadableAfterEnablingMemberKeys(t *testing.T) {
 
 	// Restoring a snapshot with the old layout brings a secret back, but keeps the new layout.
 	w.commit(store.Txn{Deletes: []string{state.SecretPath(keyring.GroupProxies, keyring.UserSecret("idp"))}})
-	must.Do(t, errorOf3(w.Restores.Restore(t.Context(), "admin/ana", w.signed(before))))
+	must.Do(t, errOf3(w.Restores.Restore(t.Context(), "admin/ana", w.signed(before))))
 	if got := w.secret(w.firstNode, keyring.UserSecret("idp")); string(got) != "s3cret" {
 		t.Errorf("secret after the restore = %q, want \"s3cret\"", got)
 	}

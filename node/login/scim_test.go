@@ -219,7 +219,8 @@ func TestSCIMRejectsInvalidRequests(t *testing.T) {
 	} {
 		users.users, users.fails = map[string][]string{"dev/1": {"ana"}}, tc.fails
 		status, answer := send(tc.method, tc.path, tc.token, tc.body)
-		if status != tc.want || answer["detail"] == "" || len(users.users) != 1 {
+		detail, _ := answer["detail"].(string)
+		if status != tc.want || detail == "" || len(users.users) != 1 {
 			t.Errorf("%s: response = %d %v, want status %v with a detail, and the user still signed in",
 				name, status, answer, tc.want)
 		}

@@ -293,13 +293,14 @@ func TestConcurrentReadersSeeConsistentViews(t *testing.T) {
 	var readers sync.WaitGroup
 	for range 4 {
 		readers.Go(func() {
-			var last revision.Revision
+			var last, lastServed revision.Revision
 			for {
 				select {
 				case <-stop:
 					return
 				default:
 				}
+				served := source.source.Served() // read first: a view is published before it counts as served
 				v := source.source.Load()
 				if v.Revision.Before(last) || v.Revision != v.Keyring.Revision ||
 					uint64(len(v.Keyring.Nodes)) != v.Revision.Index-1 {
@@ -308,9 +309,13 @@ func TestConcurrentReadersSeeConsistentViews(t *testing.T) {
 					return
 				}
 				last = v.Revision
-				if source.source.Served().Before(revision.Revision{}) {
-					t.Error("Served is before the zero revision")
+
+				if served.Before(lastServed) || v.Revision.Before(served) {
+					t.Errorf("Served = %v, want between its previous value %v and the view's revision %v",
+						served, lastServed, v.Revision)
+					return
 				}
+				lastServed = served
 			}
 		})
 	}
