@@ -18,6 +18,7 @@ import (
 	"google.golang.org/grpc/codes"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 	"github.com/iapmesh/iapmesh/keyring/kms"
 )
 
@@ -202,9 +203,8 @@ func TestErrorsIndicateWhetherToRetry(t *testing.T) {
 				_, err := k.Decrypt(ctx, wrapped)
 				held <- err
 			}()
-			for tick := time.NewTicker(time.Millisecond); c.calls.Load() == before && len(held) == 0; {
-				<-tick.C
-			}
+			waittest.Eventually(t, "the service has received the call",
+				func() bool { return c.calls.Load() != before || len(held) != 0 })
 
 			_, err = mustOpen(t, short, c.url).Decrypt(t.Context(), wrapped)
 			wantErrorKind("it hangs", fault.Unavailable, err)
@@ -263,7 +263,15 @@ func TestUnreachableServiceIsRetryable(t *testing.T) {
 				name, fault.KindOf(err), err)
 		}
 	}
-	all["gcp"].hang.Store(true)
+
+	// GCP uses gRPC, so there is no HTTP transport to replace. Its service stops answering instead.
+	silent := all["gcp"]
+	silent.hang.Store(true)
+	config := silent.config
+	config.Timeout = 200 * time.Millisecond
+	if _, err := mustOpen(t, config, silent.url).Decrypt(t.Context(), []byte("x")); !fault.Is(err, fault.Unavailable) {
+		t.Errorf("gcp: Decrypt with a silent service: error kind = %v, want Unavailable: %v", fault.KindOf(err), err)
+	}
 }
 
 type roundTripper func(*http.Request) (*http.Response, error)
