@@ -295,7 +295,8 @@ func (r *Region) Recover(reported ...keyring.Denial) (*bootstrap.Recovered, erro
 	ask := func(ctx context.Context, q bootstrap.Question) []keyring.Denial {
 		if q.Since.IsZero() || q.Since.After(r.mesh.now()) ||
 			slices.Contains(slices.Collect(maps.Values(q.Aggregators)), r.config.Listen.Mesh) || len(q.Control) == 0 {
-			r.mesh.t.Errorf("Recover asked for denials with %+v, want a past Since, at least one control node, and only other nodes as aggregators",
+			r.mesh.t.Errorf("Recover asked for denials with %+v, want a past Since, at least one control node, "+
+				"and only other nodes as aggregators",
 				q)
 		}
 		own, err := backup.Reported(ctx, nil,

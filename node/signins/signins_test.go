@@ -479,7 +479,7 @@ func TestEndingSessionRevokesRefreshTokenAtProvider(t *testing.T) {
 		"the browser of a revoked user comes first": func(c *cluster, id, secret string) error {
 			revoke(c, keyring.RevokeSubject, ana)
 			if _, err := c.currentLeader().Renew(c.t.Context(), id, host, secret); !errors.Is(err, signins.ErrOver) {
-				return fmt.Errorf("Renew for a revoked user: got error %v, want ErrOver", err)
+				c.t.Errorf("Renew for a revoked user: got error %v, want ErrOver", err)
 			}
 			return nil
 		},

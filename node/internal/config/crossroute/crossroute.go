@@ -1,6 +1,6 @@
 // Package crossroute detects the expected effects that a change to one route has on other routes, so that the
-// preview can report them. TestChangingOneRouteDoesNotDisruptOtherRoutes, in package integration, searches for unreported
-// effects. Package stalegroups handles the effects of naming a group.
+// preview can report them. TestChangingOneRouteDoesNotDisruptOtherRoutes, in package integration, searches
+// for unreported effects. Package stalegroups handles the effects of naming a group.
 package crossroute
 
 import (
