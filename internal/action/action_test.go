@@ -43,7 +43,7 @@ var bypassCalls = map[string][]string{
 	// A refused join, a leadership transfer, the migration from 0.1 and ending a connection are not committed
 	// through Act.
 	"Note": {"control/provision/join.go", "control/transfer.go", "control.go",
-		"internal/connections/end.go"},
+		"internal/fleet/connections/end.go"},
 	"NoteOfRequest": nil,
 }
 

@@ -58,7 +58,7 @@ func Events(root string) (events []string) {
 // LiteralActions returns the actions that a node writes as literals in a record's details. These actions are
 // recorded without a commit, so package action does not list them.
 func LiteralActions(root string) (actions []string) {
-	for _, files := range []string{"node/*/*.go", "node/internal/*/*.go", "node/console/internal/*/*.go"} {
+	for _, files := range []string{"node/*/*.go", "node/internal/*/*/*.go", "node/console/internal/*/*.go"} {
 		inspect(root, files, func(n ast.Node) {
 			pair, ok := n.(*ast.KeyValueExpr)
 			if ok && types.ExprString(pair.Key) == `"action"` {
