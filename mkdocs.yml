@@ -157,13 +157,13 @@ nav:
       - contributing/test-suites.md
       - contributing/releasing.md
       - Design:
-          - architecture.md
-          - protocols.md
-          - state.md
-          - audit-store.md
+          - contributing/architecture.md
+          - contributing/protocols.md
+          - contributing/state.md
+          - contributing/audit-store.md
           - decisions/README.md
       - Checklists:
-          - adding-an-rpc.md
-          - adding-a-resource.md
-          - adding-a-feature.md
-          - adding-a-protocol.md
+          - contributing/adding-an-rpc.md
+          - contributing/adding-a-resource.md
+          - contributing/adding-a-feature.md
+          - contributing/adding-a-protocol.md

@@ -20,7 +20,7 @@ import (
 )
 
 // TestNodePassesH2specCasesThatGoServerPasses runs h2spec against a node and against Go's own HTTP/2 server, on which the node is
-// built. The node may fail a case only if Go's server fails it too and docs/protocols.md lists it.
+// built. The node may fail a case only if Go's server fails it too and docs/contributing/protocols.md lists it.
 func TestNodePassesH2specCasesThatGoServerPasses(t *testing.T) {
 	t.Parallel()
 	program, err := filepath.Abs("../.build/tools/bin/h2spec")
@@ -30,7 +30,7 @@ func TestNodePassesH2specCasesThatGoServerPasses(t *testing.T) {
 	if _, err := os.Stat(program); err != nil {
 		harness.Lacks(t, "h2spec: make check builds it")
 	}
-	protocolsPage, err := os.ReadFile("../docs/protocols.md")
+	protocolsPage, err := os.ReadFile("../docs/contributing/protocols.md")
 	if err != nil {
 		t.Fatal(err)
 	}

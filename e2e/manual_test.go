@@ -44,7 +44,7 @@ func TestManualSite(t *testing.T) {
 	defer site.Close()
 
 	b.does("resize", chromedp.EmulateViewport(1400, 900))
-	for _, page := range []string{"/architecture/", "/quickstart/", "/cli/", "/"} {
+	for _, page := range []string{"/contributing/architecture/", "/quickstart/", "/cli/", "/"} {
 		b.visits(site.URL + page)
 		if others := b.script(`performance.getEntriesByType("resource").map(r => r.name)
 			.filter(name => !name.startsWith(location.origin + "/")).join(" ")`); others != "" {

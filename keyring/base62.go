@@ -5,8 +5,8 @@ import (
 	"strings"
 )
 
-// base62Digits is the base62 alphabet specified in docs/protocols.md. It differs from the math/big alphabet,
-// which puts lowercase letters first.
+// base62Digits is the base62 alphabet specified in docs/contributing/protocols.md. It differs from the
+// math/big alphabet, which puts lowercase letters first.
 const base62Digits = "0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz"
 
 // base62 encodes the big-endian number b as width digits, padded on the left with zeros. b must fit in width

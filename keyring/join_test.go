@@ -22,7 +22,7 @@ func signedJoin(t *testing.T, signer keyring.JoinSigner, body []byte) []byte {
 }
 
 // The test builds the signed message independently, so that the package cannot drift from
-// docs/protocols.md.
+// docs/contributing/protocols.md.
 func TestJoinSignaturesFollowTheProtocol(t *testing.T) {
 	t.Parallel()
 	body := []byte("request")

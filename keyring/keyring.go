@@ -58,7 +58,7 @@ const (
 	RoleAggregator Role = "aggregator" // collects the audit log
 )
 
-// KeyState is a provisioning key's state. See docs/protocols.md for the state diagram.
+// KeyState is a provisioning key's state. See docs/contributing/protocols.md for the state diagram.
 type KeyState string
 
 // The states of a provisioning key.

@@ -12,7 +12,7 @@ import (
 )
 
 // After any sequence of operations, a revoked key stays revoked, its uses never exceed the maximum, and
-// every state transition is one that docs/protocols.md lists.
+// every state transition is one that docs/contributing/protocols.md lists.
 func TestKeyInvariantsUnderRandomOperations(t *testing.T) {
 	t.Parallel()
 	allowed := map[keyring.KeyState][]keyring.KeyState{

@@ -14,7 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// vector is the test vector of docs/protocols.md.
+// vector is the test vector of docs/contributing/protocols.md.
 const vector = "iapk_kzdvvj2umnduyauf_003xQ7xWKNOY14pFaYCAx5XGzSaWZKQFo2yih8X4q8FInNnxLvcjLd9aoDMYFEWx0IEKat8fRAFCZzg8bl7xNGu09n4HP7Vl"
 
 func vectorSecret(t testing.TB) keyring.ProvisioningSecret {

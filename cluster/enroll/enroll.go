@@ -1,7 +1,7 @@
 // Package enroll implements the client and server of the join protocol, in which a machine with a
 // provisioning key obtains a certificate and becomes a node. The key contains a hash of the mesh's root
-// certificate, so the machine can verify the server before it sends anything. docs/protocols.md specifies the
-// messages, and docs/decisions/0002 explains why the response contains no secrets.
+// certificate, so the machine can verify the server before it sends anything. docs/contributing/protocols.md
+// specifies the messages, and docs/decisions/0002 explains why the response contains no secrets.
 //
 // The package maintains these invariants:
 //   - Signatures are bound to the TLS connection through exported keying material, so a man in the middle

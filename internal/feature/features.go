@@ -111,8 +111,8 @@ const ShorterGrants = "shorter-grants"
 // renew expired tokens without a leader only while every control node supports it (docs/decisions/0099).
 const OfflineSignIns = "offline-sign-ins"
 
-// All returns the features that this binary supports. See docs/adding-a-feature.md for how to add one. A
-// released entry must never change, because nodes report only its name.
+// All returns the features that this binary supports. See docs/contributing/adding-a-feature.md for how
+// to add one. A released entry must never change, because nodes report only its name.
 func All() Table {
 	return Table{
 		{Name: Gate, Since: "0.3", Keys: []string{"meta/format"}, Optional: []string{"Node.features"},

@@ -1,5 +1,5 @@
 // Package repocheck_test checks the repository's rules that a compiler does not: the layers in
-// docs/architecture.md, the trust boundaries, and those conventions in CONTRIBUTING.md that a program can
+// docs/contributing/architecture.md, the trust boundaries, and those conventions in CONTRIBUTING.md that a program can
 // check. It reads only the source, so `make test` runs it everywhere.
 package repocheck_test
 

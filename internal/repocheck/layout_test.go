@@ -13,11 +13,11 @@ import (
 )
 
 const (
-	architecturePage = "docs/architecture.md"
+	architecturePage = "docs/contributing/architecture.md"
 	commandsDir      = "cmd/iapmesh"
 )
 
-// layer is one box of the diagram in docs/architecture.md.
+// layer is one box of the diagram in docs/contributing/architecture.md.
 type layer struct {
 	name     string
 	patterns []string

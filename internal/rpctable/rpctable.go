@@ -3,7 +3,7 @@
 //
 // Servers and clients both read the table, so it does not depend on server libraries. The zero Row grants
 // nothing. Rules that depend on the request, such as the role for a dry run, are in the interceptors in
-// node/control. See docs/adding-an-rpc.md.
+// node/control. See docs/contributing/adding-an-rpc.md.
 package rpctable
 
 import (

@@ -13,7 +13,7 @@ import (
 
 // A route may speak a protocol on top of HTTP. All code specific to a protocol lives in its own file, such as
 // mcp.go. The rest of the package uses protocols only through the interfaces in this file
-// (docs/adding-a-protocol.md).
+// (docs/contributing/adding-a-protocol.md).
 
 // protocolKind holds the properties that all requests of a protocol share.
 type protocolKind struct {

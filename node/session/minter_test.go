@@ -18,7 +18,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// The expected header and claims are those that docs/protocols.md specifies for a session token.
+// The expected header and claims are those that docs/contributing/protocols.md specifies for a session token.
 func TestSessionTokenMatchesProtocolDocumentation(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)

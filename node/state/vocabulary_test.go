@@ -27,7 +27,7 @@ import (
 type vocabulary map[string]bool
 
 // A node of an older release does not understand a new field or kind, so each one needs a row in the
-// feature table. See docs/adding-a-feature.md.
+// feature table. See docs/contributing/adding-a-feature.md.
 func TestEveryNewFieldAndKindHasAFeature(t *testing.T) {
 	t.Parallel()
 	for _, release := range []string{"0.2", version.PreviousRelease} {

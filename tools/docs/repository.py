@@ -13,7 +13,7 @@ from mkdocs.structure.files import File
 
 ROOT = Path(__file__).resolve().parents[2]
 RENAMED = {"tour.md": "README.md"}  # docs/ has its own README.md
-FOR_CONTRIBUTORS = ("contributing/", "decisions/", "adding-", "CONTRIBUTING", "architecture", "protocols", "state", "audit-store")
+FOR_CONTRIBUTORS = ("contributing/", "decisions/", "CONTRIBUTING")
 LINK = re.compile(r"\]\(([^)\s#]+)(#[^)\s]*)?\)")
 FENCE = re.compile(r"(?ms)^( *)```.*?^\1```$")
 NESTED_ITEM = re.compile(r"(?m)^ {2,3}(?=- )")

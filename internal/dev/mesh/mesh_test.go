@@ -73,7 +73,7 @@ func TestRunWritesNodeConfigsAndFailsIfNodeExits(t *testing.T) {
 		if err := c.Validate(); err != nil {
 			t.Errorf("Validate of %s: %v", file, err)
 		}
-		// The port offsets match the dev.json example in docs/protocols.md: 17443, 17946, 18443, 19464.
+		// The port offsets match the dev.json example in docs/contributing/protocols.md: 17443, 17946, 18443, 19464.
 		want := node.Listen{Mesh: local(port + i), Gossip: local(port + 503 + i), Proxy: local(port + 1000 + i),
 			Console: local(port + 1010 + i), Device: local(port + 1020 + i), Ops: local(port + 2021 + i)}
 		if !reflect.DeepEqual(c.Listen, want) {
@@ -166,7 +166,7 @@ func TestUnusableBasePortsAreRejected(t *testing.T) {
 			port, err)
 	}
 	if mesh.DefaultBasePort != 17443 {
-		t.Errorf("DefaultBasePort = %d, want 17443 as in the dev.json example in docs/protocols.md", mesh.DefaultBasePort)
+		t.Errorf("DefaultBasePort = %d, want 17443 as in the dev.json example in docs/contributing/protocols.md", mesh.DefaultBasePort)
 	}
 }
 

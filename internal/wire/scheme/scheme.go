@@ -2,7 +2,7 @@
 // packages consult this table instead of keeping their own lists.
 //
 // Package node/resource defines which fields a route may have, and node/proxy implements the gateways
-// (docs/adding-a-protocol.md).
+// (docs/contributing/adding-a-protocol.md).
 package scheme
 
 import "strings"

@@ -2,7 +2,7 @@ package adminsession
 
 import "github.com/iapmesh/iapmesh/internal/profile"
 
-// The console's endpoints for "iapmesh admin login". See docs/protocols.md.
+// The console's endpoints for "iapmesh admin login". See docs/contributing/protocols.md.
 const (
 	// PathLogin is the page where a person signs in and confirms the CLI login. Its query contains ParamKey
 	// and, unless the user will paste the code, ParamPort and ParamState.
