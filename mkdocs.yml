@@ -114,8 +114,13 @@ nav:
           - teams.md
           - history.md
           - connections.md
-          - audit-log.md
           - upgrading.md
+      - Audit:
+          - audit-log.md
+          - audit-verification.md
+          - recordings.md
+          - audit-export.md
+          - audit-storage.md
   - Concepts:
       - concepts.md
       - availability.md

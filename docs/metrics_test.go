@@ -94,6 +94,7 @@ func TestMetricDocsMatchMetricsInCode(t *testing.T) {
 
 	for file, text := range map[string]string{"metrics.md": reference, "iapmesh.json": dashboard,
 		"operating.md": page(t, "operating.md"), "audit-log.md": page(t, "audit-log.md"),
+		"audit-export.md": page(t, "audit-export.md"), "audit-storage.md": page(t, "audit-storage.md"),
 		"route-reference.md": page(t, "route-reference.md"), "configuration.md": page(t, "configuration.md"),
 		"alerts.yaml": page(t, "../deploy/prometheus/alerts.yaml"), "alerts.md": page(t, "runbooks/alerts.md")} {
 		for _, name := range metricMention.FindAllString(text, -1) {

@@ -55,12 +55,12 @@ func TestManualSite(t *testing.T) {
 	b.shot("start")
 	b.does("search", chromedp.Click(".md-search__input"), chromedp.SendKeys(".md-search__input", "retention"))
 	b.reads("matching documents")
-	b.does("open a result", chromedp.Click(`.md-search-result__link[href*="/audit-log/"]`))
+	b.does("open a result", chromedp.Click(`.md-search-result__link[href*="/audit-storage/"]`))
 	b.reads("audit log")
 	b.shot("found")
 
 	for query, page := range map[string]string{
-		"--end-approved": "/access-on-request/", "export recording --screen": "/audit-log/", "backup": "/runbooks/restore/",
+		"--end-approved": "/access-on-request/", "export recording --screen": "/recordings/", "backup": "/runbooks/restore/",
 	} {
 		b.visits(site.URL)
 		b.does("search", chromedp.Click(".md-search__input"), chromedp.SendKeys(".md-search__input", query))

@@ -112,7 +112,7 @@ func (a *Aggregator) openBucket() error {
 		return err
 	case a.cfg.Bucket == Bucket{} && use.URL != "":
 		return fault.New(fault.Invalid, "its older records are in the bucket %s: set audit.bucket again. To stop "+
-			"using a bucket, see \"Object storage\" in docs/audit-log.md", use.URL)
+			"using a bucket, see \"Object storage\" in docs/audit-storage.md", use.URL)
 	case a.cfg.Bucket == Bucket{}:
 		return nil
 	}
