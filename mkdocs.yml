@@ -137,7 +137,6 @@ nav:
       - limits.md
       - upgrading-older.md
       - performance.md
-      - security-questionnaire.md
       - compliance.md
   - Runbooks:
       - runbooks/README.md
