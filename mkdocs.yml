@@ -114,8 +114,13 @@ nav:
           - teams.md
           - history.md
           - connections.md
-          - audit-log.md
           - upgrading.md
+      - Audit:
+          - audit-log.md
+          - audit-verification.md
+          - recordings.md
+          - audit-export.md
+          - audit-storage.md
   - Concepts:
       - concepts.md
       - availability.md
@@ -132,7 +137,6 @@ nav:
       - limits.md
       - upgrading-older.md
       - performance.md
-      - security-questionnaire.md
       - compliance.md
   - Runbooks:
       - runbooks/README.md
@@ -157,13 +161,13 @@ nav:
       - contributing/test-suites.md
       - contributing/releasing.md
       - Design:
-          - architecture.md
-          - protocols.md
-          - state.md
-          - audit-store.md
+          - contributing/architecture.md
+          - contributing/protocols.md
+          - contributing/state.md
+          - contributing/audit-store.md
           - decisions/README.md
       - Checklists:
-          - adding-an-rpc.md
-          - adding-a-resource.md
-          - adding-a-feature.md
-          - adding-a-protocol.md
+          - contributing/adding-an-rpc.md
+          - contributing/adding-a-resource.md
+          - contributing/adding-a-feature.md
+          - contributing/adding-a-protocol.md

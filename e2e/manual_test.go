@@ -44,7 +44,7 @@ func TestManualSite(t *testing.T) {
 	defer site.Close()
 
 	b.does("resize", chromedp.EmulateViewport(1400, 900))
-	for _, page := range []string{"/architecture/", "/quickstart/", "/cli/", "/"} {
+	for _, page := range []string{"/contributing/architecture/", "/quickstart/", "/cli/", "/"} {
 		b.visits(site.URL + page)
 		if others := b.script(`performance.getEntriesByType("resource").map(r => r.name)
 			.filter(name => !name.startsWith(location.origin + "/")).join(" ")`); others != "" {
@@ -55,12 +55,12 @@ func TestManualSite(t *testing.T) {
 	b.shot("start")
 	b.does("search", chromedp.Click(".md-search__input"), chromedp.SendKeys(".md-search__input", "retention"))
 	b.reads("matching documents")
-	b.does("open a result", chromedp.Click(`.md-search-result__link[href*="/audit-log/"]`))
+	b.does("open a result", chromedp.Click(`.md-search-result__link[href*="/audit-storage/"]`))
 	b.reads("audit log")
 	b.shot("found")
 
 	for query, page := range map[string]string{
-		"--end-approved": "/access-on-request/", "export recording --screen": "/audit-log/", "backup": "/runbooks/restore/",
+		"--end-approved": "/access-on-request/", "export recording --screen": "/recordings/", "backup": "/runbooks/restore/",
 	} {
 		b.visits(site.URL)
 		b.does("search", chromedp.Click(".md-search__input"), chromedp.SendKeys(".md-search__input", query))
