@@ -23,6 +23,7 @@
 //
 // The client finds the leader, and retries for up to a minute if there is none. The API's messages and
 // services are defined in proto/iapmesh/v1. To call a service, pass [Client.Conn] to its generated client.
+// The example of [GenerateKey] issues a provisioning key in this way.
 //
 // Errors from a Client carry a gRPC code, and [InfoOf] returns their machine-readable details. A call that
 // returns an error may still have changed the mesh, so check [OutcomeUnknown] before you retry a change.
