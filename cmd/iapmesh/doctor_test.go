@@ -8,6 +8,7 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"time"
 
 	"google.golang.org/protobuf/encoding/protojson"
 
@@ -104,6 +105,35 @@ func TestDoctorReportsConfigurationMistakes(t *testing.T) {
 		t.Errorf("doctor's output contains the client secret, want it hidden:\n%s", got)
 	}
 	cli.eventually([]string{"1 of 1 nodes up, 3 warnings\n"}, "status") // warnings do not change the exit status from 0
+}
+
+func TestDoctorAsksForSignInUntilOneSucceedsWithCurrentConfiguration(t *testing.T) {
+	t.Parallel()
+	tier.Long(t)
+
+	const redirect = " identity providers redirect address at dev [eu-west/eu-west-1] "
+	const asks, confirmed = "not-checked" + redirect + "only a real sign-in", "ok" + redirect + "users have signed in"
+	mesh := nodetest.Start(t, "eu-west")
+	mesh.AddNode("us-east", "proxy")
+	cli := newCommandLine(t, mesh)
+	cli.doctorSays(0, asks)
+
+	configured := time.Now().Unix()
+	mesh.Eventually("the next second begins, because sign-in times are rounded down",
+		func() bool { return time.Now().Unix() > configured })
+	mesh.In("eu-west").SignIn("ana@example.com")
+	cli.doctorSays(0, confirmed,
+		"not-checked identity providers redirect address at dev [us-east/us-east-1] users have signed in, but only")
+
+	// Neither the end of the session nor a new route affects the proof.
+	cli.eventually(nil, "revoke", "user", "ana@example.com", "--block", "--wait")
+	config := mesh.Configuration() + "---\n{kind: Route, name: robots, hosts: [" + nodetest.EchoHost +
+		"], path: /robots.txt, answer: {status: 200}, allow: [{anyone: true}]}"
+	mesh.Apply(config)
+	cli.doctorSays(0, confirmed)
+
+	mesh.Apply(strings.Replace(config, "kind: IdentityProvider\n", "kind: IdentityProvider\nmfa_acr: [gold]\n", 1))
+	cli.doctorSays(0, asks)
 }
 
 func TestDoctorReportsDownRegion(t *testing.T) {

@@ -64,6 +64,18 @@ func (a Area) check(result iapmeshv1.CheckResult, t Topic, cause, remedy string)
 		Remedy: Clip(remedy), Code: t.code, Objects: t.objects}
 }
 
+// DevTrustDomain is the trust domain of the meshes that "iapmesh dev" runs.
+const DevTrustDomain = "iapmesh.localhost"
+
+// SignInRemedy is the remedy of a check that only a real sign-in can complete. It must not change, because it
+// is all that distinguishes such a check in the responses of released nodes.
+const SignInRemedy = "sign in once with a browser"
+
+// NeedsSignIn reports whether only a real sign-in can complete the check.
+func NeedsSignIn(c *iapmeshv1.Check) bool {
+	return c.Result == iapmeshv1.CheckResult_CHECK_RESULT_NOT_CHECKED && c.Remedy == SignInRemedy
+}
+
 const maxText = 600 // bytes
 
 // Clip truncates untrusted text to maxText bytes and replaces invalid UTF-8, so that the text can be sent in

@@ -17,6 +17,7 @@ var frozenPhrases = []struct{ file, phrase, use string }{
 		"scripts that follow the restore runbook"},
 	{"cmd/iapmesh/internal/hostcmd/check.go", "warning: %s: not checked",
 		"the hosts module's node.sh filters this warning"},
+	{"internal/health/checks.go", "sign in once with a browser", "control nodes, to complete provider checks"},
 	{"internal/health/many.go", "many nodes", "console"},
 	{"internal/health/many.go", "many regions", "console"},
 	{"internal/health/upstreams.go", "it is misconfigured: ", "leader, as a prefix of reported errors"},

@@ -49,7 +49,7 @@ func (s *SignIns) lastRecord(view *state.View, in *iapmeshv1.SignIn) (store.Entr
 	}
 	last := &iapmeshv1.SignIn{SessionId: id, Identity: in.Identity, SignedInAt: in.SignedInAt,
 		CheckedAt: in.CheckedAt, NodeId: in.NodeId, SourceAddress: in.SourceAddress,
-		AuthTimeSigned: in.AuthTimeSigned}
+		AuthTimeSigned: in.AuthTimeSigned, Administrative: in.Administrative}
 	return s.seal(view, last, KnownFor)
 }
 

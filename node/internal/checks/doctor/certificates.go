@@ -30,7 +30,7 @@ func (h *Hosts) Check(v *state.View, now time.Time, roots *x509.CertPool) (out [
 			c = area.Finding(object, text, health.AdviceFor(iapmeshv1.WarningKind_WARNING_KIND_CERTIFICATE_MISSING).Do)
 		default:
 			object = aboutHosts(diag.CheckCertificateChain, s.hosts...)
-			c = s.checkChain(object, now, roots)
+			c = s.checkChain(object, now, s.trustedRoots(v, roots))
 		}
 
 		if behindProxy(v) && (!s.covers || c.Result == iapmeshv1.CheckResult_CHECK_RESULT_OK ||
@@ -93,6 +93,25 @@ func (h *Hosts) checkConsoleCertificates(v *state.View, self *keyring.Node) (out
 func (s *shown) selfSigned() bool {
 	c := s.certificate
 	return len(c.Certificate) == 1 && bytes.Equal(c.Leaf.RawIssuer, c.Leaf.RawSubject)
+}
+
+// trustedRoots returns the roots against which to verify the certificate. "iapmesh dev" creates its own CA,
+// which nodes have no reason to trust. So in a development mesh, a CA that is limited to localhost counts as
+// trusted.
+func (s *shown) trustedRoots(v *state.View, roots *x509.CertPool) *x509.CertPool {
+	if v.Keyring.Mesh.TrustDomain != health.DevTrustDomain {
+		return roots
+	}
+
+	chain := s.certificate.Certificate
+	root, err := x509.ParseCertificate(chain[len(chain)-1])
+	if err != nil || !root.IsCA || !slices.Equal(root.PermittedDNSDomains, []string{"localhost"}) {
+		return roots
+	}
+
+	own := x509.NewCertPool()
+	own.AddCert(root)
+	return own
 }
 
 func (s *shown) checkChain(object health.Topic, now time.Time, roots *x509.CertPool) *iapmeshv1.Check {

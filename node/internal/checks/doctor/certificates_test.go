@@ -9,6 +9,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/iapmesh/iapmesh/internal/dev/ca"
+	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/internal/testkit/certtest"
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node/internal/checks/doctor"
@@ -65,6 +67,32 @@ func TestIncompleteOrExpiringHostCertificateChainIsReported(t *testing.T) {
 		got := formatChecks(t, hosts.Check(newTestMesh(t, []string{"*.wild.test"}, "eu/px").view, now, roots))
 		if len(got) != 1 || !strings.HasPrefix(got[0], tc.result) || !strings.Contains(got[0], tc.says) {
 			t.Errorf("%s: checks = %q, want one %v that contains %q", name, got, tc.result, tc.says)
+		}
+	}
+}
+
+func TestDevelopmentCAIsTrustedOnlyInDevelopmentMesh(t *testing.T) {
+	t.Parallel()
+	const day = 24 * time.Hour
+	for name, tc := range map[string]struct {
+		trustDomain string
+		permit      []string // the CA's domains besides localhost
+		after       time.Duration
+		want        string
+	}{
+		"a development mesh":     {trustDomain: health.DevTrustDomain, want: "OK"},
+		"a production mesh":      {trustDomain: "example.com", want: "NOT_CHECKED"},
+		"a CA for other domains": {trustDomain: health.DevTrustDomain, permit: []string{"example.com"}, want: "NOT_CHECKED"},
+		"an expired certificate": {trustDomain: health.DevTrustDomain, after: 100 * day, want: "FINDING"},
+	} {
+		leaf := must.Get(must.Get(ca.Open(t.TempDir(), tc.permit...)).Leaf("auth.localhost"))
+		view := newTestMesh(t, nil, "eu/px").view
+		view.Keyring.Mesh.TrustDomain = tc.trustDomain
+
+		hosts := doctor.Hosts{NodeID: "px", Users: oneFile{&leaf}}
+		got := formatChecks(t, hosts.Check(view, time.Now().Add(tc.after), x509.NewCertPool()))
+		if len(got) != 1 || !strings.HasPrefix(got[0], tc.want) {
+			t.Errorf("%s: checks = %q, want one %s", name, got, tc.want)
 		}
 	}
 }

@@ -44,6 +44,10 @@ type Mesh struct {
 	// Review returns the findings that apply would report for the stored configuration. If nil, the
 	// configuration is not reviewed.
 	Review func(context.Context, *state.View) (findings, unchecked []*iapmeshv1.Finding)
+	// SignIns and History show whether users have signed in since an identity provider was last changed. If
+	// either is nil, the checks that need a real sign-in remain inconclusive.
+	SignIns signIns
+	History history
 
 	limiter limiter
 	closed  closedPorts
@@ -120,6 +124,7 @@ func (r *round) run(ctx context.Context) []*iapmeshv1.Check {
 		}
 	}
 
+	r.confirmBySignIns(ctx, checks)
 	for _, c := range checks {
 		relabel(r.view, c)
 	}

@@ -132,6 +132,8 @@ func (d *Decoder) signIn(kind Kind, message []byte) {
 			in.Grants = append(in.Grants, grant)
 		case 16:
 			in.ProviderEndedAt = d.timestamp(data, &m.providerEnded)
+		case 17:
+			in.Administrative = n != 0
 		case 18:
 			in.AuthTimeSigned = n != 0
 		case 19:

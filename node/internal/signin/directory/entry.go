@@ -56,6 +56,7 @@ type details struct {
 	groups                             []unique.Handle[string]
 	origin                             unique.Handle[origin]
 	groupsUnknown, authTimeSigned      bool
+	atConsole                          bool
 	amr                                []string
 	claims                             map[string]string
 	authTime, providerEnded            instant
@@ -108,7 +109,7 @@ func detailsOf(in *iapmeshv1.SignIn) details {
 		groups: make([]unique.Handle[string], len(who.GetGroups())), groupsUnknown: who.GetGroupsUnknown(),
 		amr: who.GetAmr(), claims: who.GetClaims(), grants: in.Grants, origin: originOf(who),
 		authTime: instantOf(who.GetAuthTime()), providerEnded: instantOf(in.ProviderEndedAt),
-		authTimeSigned: in.AuthTimeSigned,
+		authTimeSigned: in.AuthTimeSigned, atConsole: in.Administrative,
 	}
 	for i, group := range who.GetGroups() {
 		d.groups[i] = unique.Make(group)
@@ -118,6 +119,10 @@ func detailsOf(in *iapmeshv1.SignIn) details {
 
 // SignedInAt returns the time of the sign-in.
 func (e *Entry) SignedInAt() time.Time { return time.Unix(0, int64(e.signedIn)).UTC() }
+
+// AtConsole reports whether the user signed in to the console rather than to an application. Releases before
+// 0.8 did not record this.
+func (e *Entry) AtConsole() bool { return e.details != nil && e.details.atConsole }
 
 // Name returns the display name of an entry of kind User.
 func (e *Entry) Name() string { return e.details.name }

@@ -22,7 +22,7 @@ import (
 
 const (
 	area      = health.AreaProviders
-	trySignIn = "sign in once with a browser"
+	trySignIn = health.SignInRemedy
 )
 
 // Diagnose checks, without a user, that a provider responds, knows the redirect URI, and accepts the client
