@@ -143,6 +143,13 @@ func (c *programs) signsIn(in harness.Region) {
 	defer cancel()
 	cmd := exec.CommandContext(ctx, harness.Binary(c.T), "login", strings.TrimPrefix(in.URL(c.Hosts.Echo, ""),
 		"https://"))
+	c.confirmsLogin(cmd)
+}
+
+// confirmsLogin runs a command that calls iapmesh login, confirms ana's sign-in in a browser, and returns the
+// command's output.
+func (c *programs) confirmsLogin(cmd *exec.Cmd) string {
+	c.T.Helper()
 	said := &harness.Output{}
 	cmd.Env, cmd.Dir, cmd.Stdout, cmd.Stderr = c.Env, c.Dir, said, said
 	if err := cmd.Start(); err != nil {
@@ -176,6 +183,7 @@ func (c *programs) signsIn(in harness.Region) {
 	if err := cmd.Wait(); err != nil {
 		c.T.Fatalf("iapmesh login failed: %v; output: %s", err, said)
 	}
+	return said.String()
 }
 
 // token returns a cached token for a host, because a client keeps its token when its node is killed.

@@ -44,7 +44,7 @@ func StartMesh(t testing.TB) *DevMesh {
 // StartMeshOf is like StartMesh, but runs the given binary with extra flags.
 func StartMeshOf(t testing.TB, program string, flags ...string) *DevMesh {
 	t.Helper()
-	base, config := reserveBasePort(t), t.TempDir()
+	base, config := ReserveBasePort(t), t.TempDir()
 	m := &DevMesh{CommandLine: NewCommandLine(t, t.TempDir(), config), program: program}
 	m.Start(append([]string{"--base-port", fmt.Sprint(base)}, flags...)...)
 	return m

@@ -56,10 +56,10 @@ func ListensOn(t testing.TB, addresses ...string) {
 	}
 }
 
-// reserveBasePort returns a base port for `iapmesh dev` that is reserved until the test ends, even against
+// ReserveBasePort returns a base port for `iapmesh dev` that is reserved until the test ends, even against
 // tests in other suites. Checking that a port is unused is not enough, because another mesh may not have
 // started yet, or may be restarting.
-func reserveBasePort(t testing.TB) int {
+func ReserveBasePort(t testing.TB) int {
 	t.Helper()
 
 	// Start below the ephemeral ports, and below the ports of other packages' tests (node/nodetest/ports.go).

@@ -23,12 +23,13 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev/ca"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/internal/profile"
 )
 
 // TrustDomain is the trust domain of every development mesh. It identifies the profiles of development
 // meshes.
-const TrustDomain = "iapmesh.localhost"
+const TrustDomain = health.DevTrustDomain
 
 // The hosts that every region serves.
 const (
@@ -58,6 +59,9 @@ type Config struct {
 	LogLevel string // the nodes' log level; if empty, their node.yaml applies
 	Out      io.Writer
 	Log      io.Writer // receives the nodes' logs and any errors
+	// Brief selects the output for a terminal: progress, one screen of instructions, and only the nodes'
+	// warnings and errors. The complete instructions and logs go to files in the data directory.
+	Brief bool
 	// Paint wraps text in the terminal color with the given ECMA-48 code. If nil, output is not colored.
 	Paint func(code, text string) string
 	// WithoutFeatures lists the features to disable in a new mesh, so that nodes of an older release can join.
@@ -79,6 +83,7 @@ func CADir() (string, error) {
 type Mesh struct {
 	config    Config
 	logger    *slog.Logger
+	log       *os.File // the nodes' logs; nil unless the output is brief
 	dir       string
 	temporary bool
 	kept      savedState
@@ -112,7 +117,7 @@ func New(c Config) (*Mesh, error) {
 	}
 
 	if c.Paint == nil {
-		c.Paint = func(_, text string) string { return text }
+		c.Paint = unpainted
 	}
 
 	logger := slog.New(slog.NewTextHandler(&lines{out: c.Log, prefix: c.Paint("90", label("dev"))},
@@ -131,6 +136,14 @@ func (m *Mesh) Run(ctx context.Context) (err error) {
 		defer func() { err = errors.Join(err, m.forgetDefault(), os.RemoveAll(m.dir)) }()
 	}
 
+	if m.config.Brief {
+		if m.log, err = m.openLog(); err != nil {
+			return err
+		}
+		defer func() { err = errors.Join(err, m.log.Close()) }()
+	}
+
+	m.progress("Starting an identity provider, the applications and three nodes")
 	if m.services, err = m.startServices(); err != nil {
 		return err
 	}
@@ -165,7 +178,9 @@ func (m *Mesh) Run(ctx context.Context) (err error) {
 	// dev.json exists only while the mesh runs.
 	defer func() { err = errors.Join(err, os.Remove(m.path(descriptFile))) }()
 
-	m.summary(described, time.Since(started), profileNote)
+	if err := m.announce(described, time.Since(started), profileNote); err != nil {
+		return err
+	}
 	return m.watch(ctx)
 }
 

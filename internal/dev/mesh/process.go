@@ -78,8 +78,7 @@ func (m *Mesh) startNodes(ctx context.Context) error {
 		flags = []string{"--log-level", m.config.LogLevel}
 	}
 	for i, region := range regions {
-		log := &lines{out: m.config.Log, prefix: m.config.Paint([...]string{"36", "33", "35"}[i], label(region))}
-		p, err := startNode(ctx, m.config.Binary, region, m.nodeFile(i), log, flags...)
+		p, err := startNode(ctx, m.config.Binary, region, m.nodeFile(i), m.nodeLog(i), flags...)
 		if err != nil {
 			return err
 		}

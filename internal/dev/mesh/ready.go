@@ -36,6 +36,7 @@ func (m *Mesh) bringUp(ctx context.Context) error {
 		return err
 	}
 
+	m.progress("Configuring the mesh")
 	if err := m.configure(ctx); err != nil {
 		return err
 	}
@@ -43,6 +44,7 @@ func (m *Mesh) bringUp(ctx context.Context) error {
 		return err
 	}
 
+	m.progress("Waiting for every region to be ready")
 	all, ctx := errgroup.WithContext(ctx)
 	all.Go(func() error { return m.poll(ctx, "three control nodes are voters", m.allControlNodesVote) })
 	for i, region := range regions {

@@ -10,11 +10,13 @@ import (
 	"time"
 )
 
-// summary prints an overview of the running mesh and things to try. The output fits on one screen.
-func (m *Mesh) summary(d *Description, elapsed time.Duration, profileNote string) {
+// summary returns an overview of the running mesh and everything to try. Scripts read this text.
+func (m *Mesh) summary(
+	d *Description, elapsed time.Duration, profileNote string, paint func(code, text string) string,
+) string {
 	var b strings.Builder
 	style := func(code string) func(string) string {
-		return func(text string) string { return m.config.Paint(code, text) }
+		return func(text string) string { return paint(code, text) }
 	}
 	bold, dim, link := style("1"), style("2"), style("36")
 
@@ -75,8 +77,7 @@ func (m *Mesh) summary(d *Description, elapsed time.Duration, profileNote string
 		}
 	}
 
-	fmt.Fprintf(&b, "\n%s\n\n", dim("Press Ctrl-C to stop the mesh. Logs follow."))
-	_, _ = m.config.Out.Write([]byte(b.String())) // there is nowhere to report a write error
+	return b.String()
 }
 
 // trust returns the commands that make browsers and curl trust the development CA, which is valid only for

@@ -33,6 +33,26 @@ func TestOutputLinesOfProcessesDoNotInterleave(t *testing.T) {
 	}
 }
 
+func TestBriefOutputShowsOnlyLogLinesThatNeedAttention(t *testing.T) {
+	t.Parallel()
+	for line, wantShown := range map[string]bool{
+		`time=2027-01-05T08:59:36.546Z level=INFO msg="node starting"`:   false,
+		`time=2027-01-05T08:59:36.546Z level=DEBUG msg=dialing`:          false,
+		`{"time":"2027-01-05T08:59:36Z","level":"INFO","msg":"ready"}`:   false,
+		`time=2027-01-05T08:59:36.546Z level=WARN msg="not level=INFO"`:  true,
+		`{"time":"2027-01-05T08:59:36Z","level":"ERROR","msg":"failed"}`: true,
+		`panic: runtime error`: true,
+	} {
+		var file, screen bytes.Buffer
+		if _, err := (splitLog{file: &file, screen: &screen}).Write([]byte(line + "\n")); err != nil {
+			t.Fatal(err)
+		}
+		if shown := screen.Len() > 0; shown != wantShown || file.String() != line+"\n" {
+			t.Errorf("%s: shown = %v, file = %q; want shown = %v, and the line in the file", line, shown, &file, wantShown)
+		}
+	}
+}
+
 func TestQuoteRoundTripsThroughShell(t *testing.T) {
 	t.Parallel()
 	shell, err := exec.LookPath("sh")

@@ -23,6 +23,10 @@ func NewDevCommand(c *cli.Context) *cobra.Command {
 identity provider with test users, and two applications. The command prints how to sign in and what to try,
 and writes dev.json for scripts. Without --data-dir, everything but the development CA is deleted on exit.
 
+On a terminal, the command shows one screen of instructions, followed by any warnings and errors. The nodes'
+logs go to nodes.log in the data directory, and more things to try go to tour.txt. With --log-level, or if
+the output is redirected, the command prints all of this instead.
+
 Ports are offsets from --base-port: API +0, gossip +503, proxy +1000, console +1010, devices +1020 and metrics
 +2021, plus one for each further node. The identity provider and the applications use +3000 to +3029.
 
@@ -31,6 +35,7 @@ Browsers and curl resolve names such as echo.localhost to this machine. For othe
 
   127.0.0.1 ` + strings.Join(mesh.Hosts(), " "),
 		Example: `  iapmesh dev
+  iapmesh dev --log-level info
   iapmesh dev --data-dir ~/mesh --base-port 27443`,
 		RunE: func(cmd *cobra.Command, _ []string) (err error) {
 			if config.Binary, err = os.Executable(); err != nil {
@@ -43,6 +48,7 @@ Browsers and curl resolve names such as echo.localhost to this machine. For othe
 			}
 
 			config.Out, config.Log = c.Stdout, c.Stderr
+			config.Brief = config.LogLevel == "" && cli.IsInteractive(c.Stdout) && cli.IsInteractive(c.Stderr)
 			paint := cli.Painter(cli.IsTerminal(c.Stdout))
 			config.Paint = func(code, text string) string { return paint(cli.Style(code), text) }
 			// Discard the default log. The identity provider's library logs every rejection there, including the
@@ -66,7 +72,7 @@ Browsers and curl resolve names such as echo.localhost to this machine. For othe
 	f.IntVar(&config.BasePort, "base-port", 0,
 		"lowest `PORT` to listen on; the mesh uses ports up to PORT+3029 (default 17443)")
 	f.StringVar(&config.LogLevel, "log-level", "",
-		"log `LEVEL` of the nodes: debug, info, warn or error (default info)")
+		"print the nodes' logs from this `LEVEL` up: debug, info, warn or error (default info; warn on a terminal)")
 	f.StringVar(&config.CADir, "ca-dir", "",
 		"`DIR` of the development CA (default: iapmesh/dev-ca in the user's configuration)")
 	f.StringSliceVar(&config.WithoutFeatures, "without-feature", nil,
