@@ -69,4 +69,6 @@ def on_page_markdown(markdown, page, config, files):
 
     if page.file.src_uri.startswith(FOR_CONTRIBUTORS):
         page.meta["search"] = {"boost": 0.05}  # rank user documentation first in search results
+    elif page.file.src_uri.startswith("deploy/"):
+        page.meta["search"] = {"boost": 0.8}  # a search for a task should find its guide before a module's README
     return LINK.sub(relink, indent_lists(markdown))
