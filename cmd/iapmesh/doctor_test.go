@@ -112,26 +112,26 @@ func TestDoctorAsksForSignInUntilOneSucceedsWithCurrentConfiguration(t *testing.
 	tier.Long(t)
 
 	const redirect = " identity providers redirect address at dev [eu-west/eu-west-1] "
-	const asks, confirmed = "not-checked" + redirect + "only a real sign-in", "ok" + redirect + "users have signed in"
+	const asks = "not-checked" + redirect + "only a real sign-in"
+	const confirmed = "not-checked" + redirect + "users have signed in with the current configuration"
 	mesh := nodetest.Start(t, "eu-west")
 	mesh.AddNode("us-east", "proxy")
 	cli := newCommandLine(t, mesh)
 	cli.doctorSays(0, asks)
 
-	configured := time.Now().Unix()
-	mesh.Eventually("the next second begins, because sign-in times are rounded down",
-		func() bool { return time.Now().Unix() > configured })
 	mesh.In("eu-west").SignIn("ana@example.com")
+	signedIn := time.Now().Unix()
 	cli.doctorSays(0, confirmed,
 		"not-checked identity providers redirect address at dev [us-east/us-east-1] users have signed in, but only")
 
-	// Neither the end of the session nor a new route affects the proof.
+	// Neither the end of the session nor a new route brings the request back.
 	cli.eventually(nil, "revoke", "user", "ana@example.com", "--block", "--wait")
 	config := mesh.Configuration() + "---\n{kind: Route, name: robots, hosts: [" + nodetest.EchoHost +
 		"], path: /robots.txt, answer: {status: 200}, allow: [{anyone: true}]}"
 	mesh.Apply(config)
 	cli.doctorSays(0, confirmed)
 
+	mesh.Eventually("the second of the sign-in has passed", func() bool { return time.Now().Unix() > signedIn })
 	mesh.Apply(strings.Replace(config, "kind: IdentityProvider\n", "kind: IdentityProvider\nmfa_acr: [gold]\n", 1))
 	cli.doctorSays(0, asks)
 }

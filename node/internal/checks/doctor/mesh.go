@@ -45,7 +45,7 @@ type Mesh struct {
 	// configuration is not reviewed.
 	Review func(context.Context, *state.View) (findings, unchecked []*iapmeshv1.Finding)
 	// SignIns and History show whether users have signed in since an identity provider was last changed. If
-	// either is nil, the checks that need a real sign-in remain inconclusive.
+	// either is nil, the checks that need a real sign-in always ask for one.
 	SignIns signIns
 	History history
 
@@ -124,7 +124,7 @@ func (r *round) run(ctx context.Context) []*iapmeshv1.Check {
 		}
 	}
 
-	r.confirmBySignIns(ctx, checks)
+	r.citeSignIns(ctx, checks)
 	for _, c := range checks {
 		relabel(r.view, c)
 	}

@@ -40,15 +40,16 @@ type providerUse struct {
 	ports  map[string]bool // the HTTPS ports of the nodes at which users signed in to applications
 }
 
-// confirmBySignIns completes the checks that only a real sign-in can decide, if one has succeeded. It never
-// changes a finding. The checks must not have been merged yet.
-func (r *round) confirmBySignIns(ctx context.Context, checks []*iapmeshv1.Check) {
+// citeSignIns replaces the request to sign in with the time of the last sign-in, if one has succeeded. The
+// check stays inconclusive, because the provider may have changed its side since then, for example by
+// revoking the client secret. The checks must not have been merged yet.
+func (r *round) citeSignIns(ctx context.Context, checks []*iapmeshv1.Check) {
 	if r.SignIns == nil || r.History == nil || !slices.ContainsFunc(checks, health.NeedsSignIn) {
 		return
 	}
 	uses, err := r.providerUses(ctx)
 	if err != nil {
-		return // the checks remain inconclusive, and still say how to complete them
+		return // the checks still ask for a sign-in
 	}
 
 	for _, c := range checks {
@@ -76,8 +77,8 @@ func (r *round) confirmBySignIns(ctx context.Context, checks []*iapmeshv1.Check)
 			}
 		}
 
-		c.Result, c.Remedy = iapmeshv1.CheckResult_CHECK_RESULT_OK, ""
 		c.Cause = "users have signed in with the current configuration, most recently at " + phrase.Time(use.latest)
+		c.Remedy = ""
 	}
 }
 
@@ -107,8 +108,7 @@ func (r *round) providerUses(ctx context.Context) (map[string]*providerUse, erro
 	for _, e := range slices.AppendSeq(slices.Clone(users.All()), sessions) {
 		provider, _, _ := strings.Cut(e.Subject, "/")
 		use, at := uses[provider], e.SignedInAt()
-		// Sign-in times are rounded down to seconds, so a sign-in just after a change may not count either.
-		if use == nil || at.Before(use.since) {
+		if use == nil || at.Before(use.since.Truncate(time.Second)) { // sign-in times are whole seconds
 			continue
 		}
 
