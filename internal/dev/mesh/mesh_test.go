@@ -144,10 +144,15 @@ func TestRunReportsPortInUseWithAdvice(t *testing.T) {
 
 	// Now the directory has a mesh, and --base-port alone would be refused.
 	defer must.Get(net.Listen("tcp", local(other))).Close()
+	description := filepath.Join(dir, "dev.json")
+	must.Do(t, os.WriteFile(description, []byte("{}"), 0o600))
 	if err := runWithFailingNodes(t, dir, 0); !fault.Is(err, fault.Unavailable) ||
 		!strings.Contains(err.Error(), "another --data-dir") {
 		t.Errorf("Run of an existing mesh with a port in use: got error %v, want Unavailable that suggests another --data-dir",
 			err)
+	}
+	if _, err := os.Stat(description); err != nil {
+		t.Errorf("dev.json of the mesh that holds the port: got error %v, want the file to remain", err)
 	}
 }
 

@@ -66,6 +66,11 @@ func (m *Mesh) prepare() error {
 			"--data-dir and --base-port", err, m.dir)
 	}
 
+	// The ports are free, so an existing dev.json was left by a mesh that was killed.
+	if err := os.Remove(m.path(descriptFile)); err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return fault.New(fault.Invalid, "data directory: %w", err)
+	}
+
 	// Save the ports only after checking them, so that the user can choose others if one is in use.
 	if isNew {
 		if err := m.writeKept(); err != nil {
@@ -97,11 +102,6 @@ func (m *Mesh) openDir() error {
 		return fault.New(fault.Invalid, "data directory: %w", err)
 	}
 	m.dir = dir
-
-	// Remove a stale dev.json left by a mesh that was killed.
-	if err := os.Remove(m.path(descriptFile)); err != nil && !errors.Is(err, fs.ErrNotExist) {
-		return fault.New(fault.Invalid, "data directory: %w", err)
-	}
 	return nil
 }
 
