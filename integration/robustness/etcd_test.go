@@ -250,6 +250,9 @@ func TestEtcdRestoreIsReportedAfterRestart(t *testing.T) {
 		return nil
 	})
 
+	// After an outage of this length, the control node retries its upload so rarely that the leader queries the
+	// aggregator before the block's record arrives.
+	<-time.After(15 * time.Second)
 	c.must(c.restart([]string{aggregator}))
 	c.awaitRecoveryOf("dev/eve")
 

@@ -40,6 +40,10 @@ const (
 	// restoreDenialsBack is how far a leader searches back from its last known change. It allows for clock
 	// skew, and for earlier leaders that could not reach an aggregator.
 	restoreDenialsBack = 24 * time.Hour
+	// backlogTicks is the number of ticks after which the leader queries an aggregator a second time, if it had
+	// been unreachable. Nodes retry their uploads at least every 15 seconds, so its first answer may lack the
+	// records that waited on the control nodes.
+	backlogTicks = int(30 * time.Second / restoreDenialsEvery)
 )
 
 // restoreForgottenDenials searches the audit logs whenever this node becomes the leader. Control nodes record
@@ -48,10 +52,12 @@ const (
 // returns.
 func (r *Restorer) restoreForgottenDenials(ctx context.Context) error {
 	var term uint64
-	answered := map[string]bool{}            // whether each aggregator has responded in this term
+	var tick int
+	nextQuery := map[string]int{}            // by aggregator, the tick of its next query in this term
 	failures := map[string]retrylog.Streak{} // by aggregator, in this term
 	var restored denialSet                   // denials reapplied in this term
 	for range wait.Ticks(ctx, restoreDenialsEvery) {
+		tick++
 		if leaderTerm, _ := r.Control.Leading(); leaderTerm == 0 {
 			continue
 		}
@@ -62,7 +68,8 @@ func (r *Restorer) restoreForgottenDenials(ctx context.Context) error {
 		}
 
 		if term != uint64(began.Term) {
-			term, answered, restored = uint64(began.Term), map[string]bool{}, denialSet{}
+			term, restored = uint64(began.Term), denialSet{}
+			clear(nextQuery)
 			clear(failures)
 		}
 		if r.Now().Sub(began.Since) > restoreDenialsFor {
@@ -70,12 +77,20 @@ func (r *Restorer) restoreForgottenDenials(ctx context.Context) error {
 		}
 
 		for _, aggregator := range r.Aggregators(r.Source.Load()) {
-			if answered[aggregator.ID] {
+			if tick < nextQuery[aggregator.ID] {
 				continue
 			}
+
 			err := r.restoreDenialsFrom(ctx, aggregator, began, restored)
-			answered[aggregator.ID] = err == nil
-			if err == nil || ctx.Err() != nil {
+			if ctx.Err() != nil {
+				continue
+			}
+			if err == nil {
+				nextQuery[aggregator.ID] = math.MaxInt
+				if _, wasUnreachable := failures[aggregator.ID]; wasUnreachable {
+					nextQuery[aggregator.ID] = tick + backlogTicks
+					delete(failures, aggregator.ID)
+				}
 				continue
 			}
 
