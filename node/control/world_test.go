@@ -283,7 +283,18 @@ func (w *fixture) awaitLeadership(c *control.Controller) {
 	w.eventually("the controller is the leader", func() bool { term, _ := c.Leading(); return term != 0 && w.source.Load() != nil })
 }
 
-func start(t testing.TB) *fixture { t.Helper(); return newFixture(t).start() }
+// start returns a running fixture whose leader has moved the records of the mesh's creation to the audit
+// log. That is a commit, which would otherwise race with tests that expect no writes.
+func start(t testing.TB) *fixture {
+	t.Helper()
+	w := newFixture(t).start()
+
+	w.eventually("no audit record is pending, and the view is current", func() bool {
+		pending, at, err := w.engine.List(t.Context(), state.PrefixAuditPending)
+		return err == nil && len(pending) == 0 && !w.view().Revision.Before(at)
+	})
+	return w
+}
 
 func (w *fixture) run(f func(context.Context) error) {
 	ctx, cancel := context.WithCancel(context.Background())
