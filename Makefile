@@ -486,7 +486,8 @@ check-windows:
 # Compiles the packages of `make test` and their tests for macOS, without the cloud SDKs, and vets them.
 .PHONY: check-macos
 check-macos:
-	@GOOS=darwin GOARCH=arm64 go vet $(call UNOPTIMISED,all) -tags nocloud $(PACKAGES) ./$(PROVIDER)/...
+	@GOOS=darwin GOARCH=arm64 go vet $(call UNOPTIMISED,all) -tags nocloud $(PACKAGES)
+	@GOOS=darwin GOARCH=arm64 go vet -C $(PROVIDER) $(call UNOPTIMISED,all) -tags nocloud ./...
 
 .PHONY: check-nocloud
 check-nocloud:
