@@ -18,6 +18,7 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
+	"slices"
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/dev/ca"
@@ -108,6 +109,10 @@ func New(c Config) (*Mesh, error) {
 		if err := ports(c.BasePort).validate(); err != nil {
 			return nil, err
 		}
+	}
+
+	if !slices.Contains([]string{"", "debug", "info", "warn", "error"}, c.LogLevel) {
+		return nil, fault.New(fault.Invalid, "log level %.40q: expected debug, info, warn or error", c.LogLevel)
 	}
 
 	for _, name := range c.WithoutFeatures {

@@ -175,6 +175,17 @@ func TestUnusableBasePortsAreRejected(t *testing.T) {
 	}
 }
 
+func TestUnknownLogLevelIsRejectedBeforeNodesStart(t *testing.T) {
+	t.Parallel()
+
+	_, err := mesh.New(mesh.Config{LogLevel: "loud", Binary: "x", CADir: "x", Out: &bytes.Buffer{},
+		Log: &bytes.Buffer{}})
+
+	if !fault.Is(err, fault.Invalid) {
+		t.Errorf("New with the log level loud: got error %v, want Invalid", err)
+	}
+}
+
 // Scripts rely on the field names in dev.json, so they must not change.
 func TestDevJSONFieldNamesAreStable(t *testing.T) {
 	t.Parallel()
