@@ -272,10 +272,12 @@ func (s *natStory) sendsRequests() (stop func()) {
 			if err != nil {
 				return err
 			}
-			if a, err := harness.ReadAnswer(res); err != nil || a.Status != http.StatusOK {
-				return fmt.Errorf("POST of %d bytes: status %d: %w", size, a.Status, err)
+			a, err := harness.ReadAnswer(res)
+			if err == nil && a.Status != http.StatusOK {
+				return fmt.Errorf("POST of %d bytes: got status %d, want 200: %s", size, a.Status,
+					harness.Tail(string(a.Body), 20))
 			}
-			return nil
+			return err
 		}
 		open := func() error {
 			c, _, err := websocket.Dial(s.t.Context(), in.URL(s.Hosts.Echo, "/ws"),
