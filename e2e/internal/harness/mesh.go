@@ -23,6 +23,9 @@ import (
 	"github.com/iapmesh/iapmesh/internal/profile"
 )
 
+// endOfInstructions is the last sentence that every release of `iapmesh dev` prints when its mesh is ready.
+const endOfInstructions = "Logs follow."
+
 // DevMesh is a running `iapmesh dev`.
 type DevMesh struct {
 	*mesh.Description
@@ -57,7 +60,7 @@ func JoinableBy(release string) string {
 	return "--without-feature=" + strings.Join(newer, ",")
 }
 
-// Start runs `iapmesh dev` and waits until it has written dev.json.
+// Start runs `iapmesh dev` and waits until it has written dev.json and then printed its instructions.
 func (m *DevMesh) Start(args ...string) {
 	m.T.Helper()
 	m.Out, m.Exited = &Output{}, make(chan struct{})
@@ -90,6 +93,10 @@ func (m *DevMesh) Start(args ...string) {
 			m.T.Fatalf("iapmesh dev exited before the mesh was ready: %v", m.err)
 		default:
 		}
+		if !strings.Contains(out.String(), endOfInstructions) {
+			return errors.New("iapmesh dev has not printed its instructions")
+		}
+
 		var err error
 		m.Description, err = mesh.Read(file)
 		return err
