@@ -5,15 +5,19 @@ import (
 	"context"
 	"crypto/x509"
 	"fmt"
+	"slices"
 	"testing"
 	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
+	"github.com/iapmesh/iapmesh/node/control"
 	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -252,6 +256,37 @@ func (w *fixture) secret(j *joiner, name string) []byte {
 	plain, err := seal.Member{Node: j.id(), Key: j.sealing}.Open(w.view().Keyring, keyring.GroupProxies, name)
 	must.Do(w.t, err)
 	return plain
+}
+
+// If the first node is not a proxy, the leader creates the proxies' recipient group in the background, and
+// the node can be ready before that.
+func TestSecretCanBeSetBeforeLeaderCreatesProxiesGroup(t *testing.T) {
+	t.Parallel()
+	w := newFixtureFrom(t, func(b *control.Bootstrap) { b.Node.Roles = []keyring.Role{keyring.RoleControl} })
+	w.engine.setCommitHook(func(commit store.Txn) (bool, error) {
+		puts := func(key string) bool {
+			return slices.ContainsFunc(commit.Puts, func(e store.Entry) bool { return e.Key == key })
+		}
+		if puts(state.RecipientGroupPath(keyring.GroupProxies)) &&
+			!puts(state.SecretPath(keyring.GroupProxies, keyring.UserSecret("early"))) {
+			return false, fault.New(fault.Unavailable, "the test holds back the leader's task")
+		}
+		return false, nil
+	})
+	w.start()
+
+	_, err := w.Secrets.SetSecret(t.Context(), "admin/ana", "early", []byte("value"))
+	must.Do(t, err)
+
+	w.engine.setCommitHook(nil)
+	proxy := newJoiner(t, w.boot, "proxy", "eu-west")
+	must.Do(t, errOf2(w.Provision.Join(t.Context(), proxy.attempt())))
+	if got := w.secret(proxy, keyring.UserSecret("early")); string(got) != "value" {
+		t.Errorf("secret as a new proxy decrypts it = %q, want %q", got, "value")
+	}
+	if len(w.secret(proxy, keyring.SecretHandoff)) == 0 {
+		t.Error("the new proxy has no handoff key, want the key that is created with the group")
+	}
 }
 
 func TestQuarantinedNodeCannotDecryptNewSecrets(t *testing.T) {

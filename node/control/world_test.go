@@ -165,6 +165,12 @@ func newFixture(t testing.TB) *fixture {
 
 func newFixtureCreatedWith(t testing.TB, createdWith string) *fixture {
 	t.Helper()
+	return newFixtureFrom(t, func(b *control.Bootstrap) { b.Mesh.CreatedWith = createdWith })
+}
+
+// newFixtureFrom returns a fixture whose mesh is created from the initial state as adjust leaves it.
+func newFixtureFrom(t testing.TB, adjust func(*control.Bootstrap)) *fixture {
+	t.Helper()
 	w := &fixture{t: t, clock: &clock{t: time.Now().UTC().Truncate(time.Second)}, auditLog: &auditLog{}}
 	authority, caKey, err := keyring.NewAuthority(nil, w.clock.now(), "mesh.test")
 	must.Do(t, err)
@@ -194,10 +200,11 @@ func newFixtureCreatedWith(t testing.TB, createdWith string) *fixture {
 	engine := newEngine(w, firstNode.ID)
 	w.engine = &hookedStore{Store: engine}
 	found := control.Bootstrap{
-		Mesh:      keyring.Mesh{ID: "m-1", TrustDomain: "mesh.test", CreatedAt: w.clock.now(), CreatedWith: createdWith},
+		Mesh:      keyring.Mesh{ID: "m-1", TrustDomain: "mesh.test", CreatedAt: w.clock.now()},
 		Authority: &authority, AuthorityKey: caKey,
 		Node: firstNode, SealingKey: w.firstNode.sealing, Admin: &admin, Keys: []keyring.Key{key},
 	}
+	adjust(&found)
 
 	lead, stop := context.WithTimeout(t.Context(), patience)
 	err = errors.New("the engine does not lead")

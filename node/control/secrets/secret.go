@@ -44,8 +44,8 @@ func Put(t *txn.Tx, key seal.GroupKey, name string, value []byte) error {
 var errKeyExposed = errors.New("a node that is no longer trusted has the key")
 
 // ActWithKey is like Act, for a commit that writes secrets with the key of a recipient group. If a former
-// member still has the key, even after an orderly departure, the key is rotated first. If the group belongs
-// to a region that has never had a proxy, the group is created.
+// member still has the key, even after an orderly departure, the key is rotated first. If the group is for
+// proxies and does not exist yet, as in a new mesh or region, it is created.
 func (s *Service) ActWithKey(
 	ctx context.Context, what, group string, decide func(*txn.Tx, seal.GroupKey) error,
 ) (revision.Revision, error) {
@@ -72,7 +72,8 @@ func (s *Service) withKey(
 	for replaced := false; ; replaced = true {
 		at, err := commit(func(t *txn.Tx) error {
 			a, err := t.Group(group)
-			if region, _ := keyring.RegionOfGroup(group); region != "" && fault.Is(err, fault.NotFound) {
+			region, _ := keyring.RegionOfGroup(group)
+			if fault.Is(err, fault.NotFound) && (region != "" || group == keyring.GroupProxies) {
 				if err := s.createGroup(t, group, membersOf(t.View.Keyring, group)); err != nil {
 					return err
 				}
