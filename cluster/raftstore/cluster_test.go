@@ -207,7 +207,8 @@ func newGroup(t testing.TB, n int, adjust func(i int, c *raftstore.Config)) *gro
 		g.members = append(g.members, g.start(cfg, ""))
 	}
 
-	g.leader() // a sole voter elects itself
+	g.awaitRunning(g.members...) // a majority can add a voter that has not started yet
+	g.leader()                   // a sole voter elects itself
 	for _, m := range g.members[1:] {
 		waittest.Eventually(t, "voter "+m.cfg.NodeID, func() bool { // retry, because leadership may change in the meantime
 			return g.leader().AddVoter(t.Context(), m.cfg.NodeID, m.addr) == nil
@@ -246,6 +247,14 @@ func (g *group) tryStart(cfg raftstore.Config, addr string) (*member, error) {
 	g.mu.Unlock()
 	g.t.Cleanup(func() { g.end() })
 	return m, nil
+}
+
+// awaitRunning waits until the members have started raft, which Run does in the background.
+func (g *group) awaitRunning(members ...*member) {
+	g.t.Helper()
+	for _, m := range members {
+		waittest.Eventually(g.t, m.cfg.NodeID+" runs", func() bool { return m.State().Role != "shutdown" })
+	}
 }
 
 // end stops the member and waits until Run has returned.
@@ -320,9 +329,7 @@ func (g *group) startElection(m *member) {
 // transfer. It waits until one of the given members is the leader.
 func (g *group) elect(members ...*member) *member {
 	g.t.Helper()
-	for _, m := range members {
-		waittest.Eventually(g.t, m.cfg.NodeID+" runs", func() bool { return m.State().Role != "shutdown" })
-	}
+	g.awaitRunning(members...)
 
 	best := slices.MaxFunc(members,
 		func(a, b *member) int { return cmp.Compare(a.LastIndex(), b.LastIndex()) })
