@@ -72,7 +72,11 @@ func TestProxyPartitionedFromLeaderStillRenewsSessions(t *testing.T) {
 	mesh.Drift(70 * time.Minute)
 	scenario.AwaitFreshViews(mesh, proxy)
 
-	proxy.EventuallyServes(ana)
+	// The proxy needs about ten seconds of real time to notice that the leader is silent, and then counts the
+	// whole drift as an outage. A request that spans that moment gets 401 instead of 503.
+	mesh.Eventually("the proxy renews the session", func() bool {
+		return ana.Poll(proxy, nodetest.EchoHost, "/whoami") == http.StatusOK
+	})
 }
 
 func TestRestartedControlNodeIsReadyOnlyAfterCatchingUp(t *testing.T) {
