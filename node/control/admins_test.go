@@ -110,7 +110,7 @@ func TestAdministratorCanBeIssuedIdempotentlyAndRevoked(t *testing.T) {
 func TestLastValidOwnerCannotBeRevoked(t *testing.T) {
 	t.Parallel()
 	w := start(t)
-	w.clock.advance(keyring.AdminLife / 2)
+	w.pass(keyring.AdminLife / 2)
 	bob, err := w.Provision.IssueAdmin(txn.WithCaller(t.Context(), "admin/ana"), adminRequest(t, "bob"))
 	must.Do(t, err)
 
@@ -127,7 +127,7 @@ func TestLastValidOwnerCannotBeRevoked(t *testing.T) {
 	wantKind(t, "another role for the same key", err, fault.Conflict, "role operator")
 
 	// Ana's credential has now expired, so neither she nor the operator counts as another owner.
-	w.clock.advance(keyring.AdminLife/2 + 2*keyring.Skew)
+	w.pass(keyring.AdminLife/2 + 2*keyring.Skew)
 	_, err = w.Provision.RevokeAdmin(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.RevokeAdminRequest{Admin: "bob"})
 	wantKind(t, "revoke the last", err, fault.Denied, "last valid owner")

@@ -198,14 +198,14 @@ func TestAdminRenewsOnlyOwnUnexpiredCertificate(t *testing.T) {
 		&iapmeshv1.RenewAdminRequest{Csr: other})
 	wantKind(t, "for a new key", err, fault.NotFound, "administrator")
 
-	w.clock.advance(keyring.AdminLife / 2)
+	w.pass(keyring.AdminLife / 2)
 	must.Do(t, errOf2(w.Provision.RenewAdmin(txn.WithCaller(t.Context(), "admin/bob"),
 		&iapmeshv1.RenewAdminRequest{Csr: csr})))
 	if got := w.view().Keyring.Admins[admin.ID].ExpiresAt; !got.Equal(w.clock.now().Add(keyring.AdminLife)) {
 		t.Errorf("expiry after the renewal = %v, want AdminLife from now", got)
 	}
 
-	w.clock.advance(2 * keyring.AdminLife)
+	w.pass(2 * keyring.AdminLife)
 	_, err = w.Provision.RenewAdmin(txn.WithCaller(t.Context(), "admin/bob"),
 		&iapmeshv1.RenewAdminRequest{Csr: csr})
 	wantKind(t, "once it has expired", err, fault.Denied, "expired")

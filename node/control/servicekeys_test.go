@@ -73,13 +73,13 @@ func TestStatusWarnsBeforeServiceKeyExpires(t *testing.T) {
 		return strings.Join(out, "\n")
 	}
 
-	w.clock.advance(82 * 24 * time.Hour)
+	w.pass(82 * 24 * time.Hour)
 	issue("short", 24*time.Hour) // a short-lived key is meant to expire, and raises no warning
 	if got := warnings(); got != "" {
 		t.Errorf("warnings 8 days before the expiry = %q, want none", got)
 	}
 
-	w.clock.advance(25 * time.Hour)
+	w.pass(25 * time.Hour)
 	if got := warnings(); !strings.Contains(got, "After that, calls from service ci-shop will be refused") ||
 		!strings.HasSuffix(got, "iapmesh key rotate long") || strings.Contains(got, "\n") {
 		t.Errorf("warnings 7 days before the expiry = %q, want a single one that suggests \"iapmesh key rotate long\"", got)
