@@ -16,8 +16,8 @@ import (
 // A test checks both constants against the RELEASES file. docs/contributing/releasing.md explains when they
 // change.
 const (
-	lastRelease = "0.7" // the last line of RELEASES
-	thisRelease = "0.8" // set only in the release commit, which RELEASES cannot list yet
+	lastRelease = "0.8" // the last line of RELEASES
+	thisRelease = ""    // set only in the release commit, which RELEASES cannot list yet
 )
 
 // stamp is "COMMIT,UNIX_TIME,MODIFIED". The Makefile and release.sh set it to what tools/stamp.sh prints.
