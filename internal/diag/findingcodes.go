@@ -22,6 +22,16 @@ const (
 	FindingOmitted         = "omitted"          // a resource has more findings than are listed
 )
 
+// Codes of findings about mistakes that the mesh refuses.
+const (
+	FindingAnyBranch       = "any_branch"       // a job of any branch or pull request could change the mesh
+	FindingConditionVoid   = "condition_void"   // a rule's condition restricts nobody
+	FindingDenyTypo        = "deny_typo"        // a value in a deny or forbid is evidently misspelled
+	FindingSettingsMissing = "settings_missing" // a route allows a Service, but the mesh has no Settings
+	FindingZonePublic      = "zone_public"      // an editor's route allows anyone in a private zone
+	FindingUnsafeStored    = "unsafe_stored"    // a stored resource has a mistake that a change could not add
+)
+
 // Codes of other findings.
 const (
 	FindingInvalidResource  = "invalid_resource"   // a stored resource would be rejected if it were changed

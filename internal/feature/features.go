@@ -270,5 +270,6 @@ func All() Table {
 		{Name: "usernames", Since: "0.8", Resources: []string{"IdentityProvider.username"}},
 		{Name: "bare-groups", Since: "0.8", Resources: []string{"Route.assertion.bare_groups"}},
 		{Name: "stored-certificates", Since: "0.8", Resources: []string{"Settings.certificates"}},
+		{Name: "accept", Since: "0.9", Resources: []string{"Policy.accept", "Service.accept"}},
 	}
 }

@@ -176,6 +176,10 @@ func (a *applyRun) accept(t *txn.Tx) error {
 		return err
 	}
 
+	if err := finding.Refuse(checked.findings); err != nil {
+		return err
+	}
+
 	// A secret can be replaced between the review and the commit, so this check is never cached.
 	certificates := storedcert.Change{Before: t.View, After: checked.config.Settings, Now: t.Now,
 		Undo: a.proposal.Request.Via == confighistory.ViaUndo}

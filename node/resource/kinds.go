@@ -76,6 +76,8 @@ type Policy struct {
 	Kind  string `json:"kind" yaml:"kind"`
 	Name  string `json:"name" yaml:"name"`
 	Cedar string `json:"cedar" yaml:"cedar"`
+	// Accept lists the finding codes that an owner has accepted; see [Configuration.Accepts].
+	Accept []string `json:"accept,omitempty" yaml:"accept"`
 
 	file string
 }

@@ -135,7 +135,10 @@ func (c *Configuration) ReviewContext(ctx context.Context, ch Change) (finding.L
 	if err := ctx.Err(); err != nil {
 		return nil, fault.New(fault.Unavailable, "review the configuration: %w", err)
 	}
-	return append(out, warnings...), fault.Wrap(fault.Invalid, errors.Join(append(errs, refusals...)...))
+
+	out = slices.Concat(c.hazardFindings(ch), out, warnings)
+	err := errors.Join(slices.Concat(errs, refusals, fault.List(finding.Refuse(out)))...)
+	return finding.Warnings(out), fault.Wrap(fault.Invalid, err)
 }
 
 // namesOfUsers returns the names of known users, limited to those that are relevant to a review of docs.

@@ -14,7 +14,6 @@ func (w RuleWarning) String() string { return w.Resource.String() + ": " + w.Tex
 // ruleChecks lists all checks whose warnings appear in the status, most serious first. Each depends only on
 // the configuration, so its result can be cached until the configuration changes. The list is never modified.
 var ruleChecks = []func(*Configuration) []RuleWarning{
-	(*Configuration).anonymousLogins,
 	(*Configuration).severalServers,
 	(*Configuration).unknownServers,
 	(*Configuration).slipWarnings,

@@ -24,6 +24,8 @@ type Service struct {
 	Groups []string `json:"groups,omitempty" yaml:"groups"`
 	// Tokens lists the platform tokens that authenticate the service. Any one of them is sufficient.
 	Tokens []PlatformToken `json:"tokens,omitempty" yaml:"tokens"`
+	// Accept lists the finding codes that an owner has accepted; see [Configuration.Accepts].
+	Accept []string `json:"accept,omitempty" yaml:"accept"`
 }
 
 // PlatformToken specifies which of a platform's tokens belong to a service: either tokens from an OpenID

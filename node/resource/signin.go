@@ -34,7 +34,7 @@ func (c *Configuration) Warnings() []string { return finding.Texts(c.SignInFindi
 
 // SignInFindings is like [Configuration.Warnings], but returns structured results.
 func (c *Configuration) SignInFindings() finding.List {
-	out := findingsOf(diag.FindingAnonymousLogin, c.anonymousLogins())
+	var out finding.List
 	for _, r := range c.Routes {
 		for _, h := range r.Hosts {
 			h = strings.TrimPrefix(h, "*.")

@@ -27,6 +27,8 @@ type slipCache struct {
 	slips memo[[]policy.Slip]
 	void  memo[[]policy.Slip] // results of policy.Set.VoidConditions
 
+	hazards memo[[]Hazard]
+
 	// These per-route caches keep the progress of an interrupted review, so that a caller who timed out can
 	// succeed by retrying.
 	voidByRoute routeMemo[[]policy.Slip]

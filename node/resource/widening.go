@@ -205,24 +205,3 @@ func someOf(names []string) string {
 	}
 	return strings.Join(names, ", ")
 }
-
-// anonymousLogins warns about SSH and PostgreSQL routes that need no sign-in. The node logs in on the
-// caller's behalf, so the server does not ask the caller for a credential either.
-func (c *Configuration) anonymousLogins() (warnings []RuleWarning) {
-	for _, r := range c.Routes {
-		if r.Gateway() == "" || r.needsSignIn() {
-			continue
-		}
-		rules := c.exposure(r).Permits()
-		for i, item := range r.Allow { // include rules that a deny currently overrides
-			if id := fmt.Sprintf("%s#%d", r.Name, i); item.Anyone && !slices.Contains(rules, id) {
-				rules = append(rules, id)
-			}
-		}
-		if len(rules) > 0 {
-			warnings = append(warnings, RuleWarning{r.Ref(), fmt.Sprintf("%s allows anyone to log in to the %s:// "+
-				"upstream, without a sign-in or any credential: specify groups or users", someOf(rules), r.Gateway())})
-		}
-	}
-	return warnings
-}

@@ -1,4 +1,4 @@
-// Package finding builds the findings of a change: problems that do not stop the mesh from accepting it.
+// Package finding builds the findings of a change, and decides which of them stop the change.
 package finding
 
 import (

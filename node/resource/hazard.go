@@ -1,0 +1,135 @@
+package resource
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/iapmesh/iapmesh/internal/diag"
+	"github.com/iapmesh/iapmesh/internal/diag/finding"
+)
+
+// Hazard is a part of a configuration that is evidently a mistake, such as a rule that admits strangers. A
+// review refuses the hazards that a change introduces. Stored hazards never block a change, but status and
+// "check --snapshot" report them. See docs/decisions/0145.
+type Hazard struct {
+	Code     string // a finding code of the class finding.Refused
+	Resource Ref    // the resource to correct, on which an owner can also accept the code
+	// Subject identifies the hazard within its resource. It must survive unrelated edits, such as reordering
+	// the rules, and must differ if an edit lets more callers in. It is never shown.
+	Subject string
+
+	Problem string // who gets in, as in "allow[0] admits anyone who creates an account at gitlab.com"
+	Remedy  string // the correct form, as in "allow a group instead"
+	Closed  bool   // as long as the hazard is stored, the mesh does not admit those whom Problem names
+
+	// OnlyIfEdited is set if a change to another resource may cause the hazard, because that change is meant
+	// to close it.
+	OnlyIfEdited bool
+}
+
+// hazardChecks lists the checks that find hazards, most serious first. Each depends only on the
+// configuration. The list is never modified.
+var hazardChecks = []func(*Configuration) []Hazard{
+	(*Configuration).anonymousLogins,
+}
+
+// Hazards returns the hazards that no owner has accepted. The result is cached, and must not be modified.
+func (c *Configuration) Hazards() []Hazard {
+	if c == nil || c.slipCache == nil { // c was not compiled
+		return nil
+	}
+
+	return c.slipCache.hazards.get(context.Background(), func() (all []Hazard) {
+		for _, check := range hazardChecks {
+			all = append(all, check(c)...)
+		}
+		return slices.DeleteFunc(all, func(h Hazard) bool { return c.Accepts(h.Resource, h.Code) })
+	})
+}
+
+// hazardFindings returns a finding for each hazard. A hazard that the change introduces has its own code,
+// which finding.Refuse refuses. The others have a harmless code.
+func (c *Configuration) hazardFindings(ch Change) (out finding.List) {
+	hazards := c.Hazards()
+	if len(hazards) == 0 {
+		return nil
+	}
+
+	type identity struct {
+		resource      Ref
+		code, subject string
+	}
+	stored := map[identity]bool{}
+	for _, h := range ch.Before.Hazards() {
+		stored[identity{h.Resource, h.Code, h.Subject}] = true
+	}
+
+	for _, h := range hazards {
+		introduced := !stored[identity{h.Resource, h.Code, h.Subject}]
+		if ch.Before == nil || h.OnlyIfEdited {
+			introduced = introduced && ch.Changed(h.Resource)
+		}
+
+		if introduced {
+			out = append(out, h.refusal()...)
+		} else {
+			out = append(out, finding.About(diag.FindingUnsafeStored, h.Resource, h.Warning())...)
+		}
+	}
+	return out
+}
+
+// refusal returns the finding that refuses a change that introduces the hazard.
+func (h Hazard) refusal() finding.List {
+	return finding.About(h.Code, h.Resource, h.Problem+". "+h.Edit())
+}
+
+// Warning describes a stored hazard and how to resolve it, without naming the resource.
+func (h Hazard) Warning() string {
+	if h.Closed {
+		return h.Problem + ", so the rule is closed to them. " + h.Edit()
+	}
+	return h.Problem + ". " + h.Edit()
+}
+
+// Edit returns the sentences that say how to correct the hazard, and how to accept it.
+func (h Hazard) Edit() string {
+	text := "To correct this, " + h.Remedy
+	if !slices.Contains(acceptable[h.Resource.Kind], h.Code) {
+		return text
+	}
+
+	form := fmt.Sprintf("accept: [%s]", h.Code)
+	if h.Resource.Kind == "Route" {
+		form = fmt.Sprintf("tags: {%s: %s}", acceptTag, h.Code)
+	}
+	return fmt.Sprintf("%s. If it is intended, an owner can add %s to the %s", text, form, h.Resource.Kind)
+}
+
+// acceptTag is the tag that lists a route's accepted codes, separated by commas or spaces. Routes use a tag
+// instead of a field, so that an owner can accept a code before upgrading from 0.8. Editors cannot set tags.
+const acceptTag = "accept"
+
+// acceptable lists the codes that an owner can accept on each kind of resource. The map is read-only.
+var acceptable = map[string][]string{
+	"Route": {diag.FindingOpenProvider, diag.FindingAnonymousLogin, diag.FindingZonePublic,
+		diag.FindingConditionVoid, diag.FindingDenyTypo, diag.FindingLiteralSecret},
+	"Policy":  {diag.FindingDenyTypo},
+	"Service": {diag.FindingAnyBranch},
+}
+
+// Accepts reports whether an owner has accepted a finding code on a resource.
+func (c *Configuration) Accepts(ref Ref, code string) bool {
+	var codes []string
+	switch s := c.docs[ref].Spec.(type) {
+	case *Route:
+		codes = strings.Fields(strings.ReplaceAll(s.Tags[acceptTag], ",", " "))
+	case *Policy:
+		codes = s.Accept
+	case *Service:
+		codes = s.Accept
+	}
+	return slices.Contains(codes, code) && slices.Contains(acceptable[ref.Kind], code)
+}
