@@ -89,7 +89,8 @@ func TestMeshRecoversWhenAllAuditSpoolsAreFull(t *testing.T) {
 		return csr
 	}
 	issueOwner := func() error {
-		_, err := admins.IssueAdmin(ctx, &iapmeshv1.IssueAdminRequest{Name: "second", Csr: newCSR()})
+		_, err := admins.IssueAdmin(ctx, &iapmeshv1.IssueAdminRequest{Name: "second", Csr: newCSR(),
+			Role: iapmeshv1.AdminRole_ADMIN_ROLE_OWNER})
 		return err
 	}
 

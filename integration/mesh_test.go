@@ -160,7 +160,7 @@ func TestRevokedAdminIsRefusedOnOpenConnections(t *testing.T) {
 
 	err = mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
 		resp, err := iapmeshv1.NewAdminServiceClient(conn).IssueAdmin(ctx,
-			&iapmeshv1.IssueAdminRequest{Name: "bob", Csr: csr}, o...)
+			&iapmeshv1.IssueAdminRequest{Name: "bob", Csr: csr, Role: iapmeshv1.AdminRole_ADMIN_ROLE_OWNER}, o...)
 		bob.Name, bob.Certificate = "bob", profile.CertificatePEM(resp.GetCertificate())
 		bob.Key = string(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: pkcs8}))
 		return err

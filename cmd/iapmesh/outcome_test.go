@@ -240,7 +240,7 @@ func TestNewKeyIsDiscardedOnlyIfRequestDefinitelyFailed(t *testing.T) {
 
 func TestRerunCompletesInterruptedProfileCreation(t *testing.T) {
 	t.Parallel()
-	const command = "issue admin bob --profile-out DIR/bob.json"
+	const command = "issue admin bob --role owner --profile-out DIR/bob.json"
 	leader := startScriptedLeader(t, refusedAttempt(), scriptedAttempt{applies: true, interrupts: true},
 		refusedAttempt(), scriptedAttempt{applies: true})
 

@@ -15,7 +15,7 @@ import (
 func (c *commandLine) issueOwner(name string) (*commandLine, string) {
 	c.t.Helper()
 	path := filepath.Join(c.t.TempDir(), name+".json")
-	out, status := c.run("issue", "admin", name, "--wait", "--profile-out", path)
+	out, status := c.run("issue", "admin", name, "--role", "owner", "--wait", "--profile-out", path)
 	if status != 0 {
 		c.t.Fatalf("issue admin %s: exit status = %d, want 0", name, status)
 	}

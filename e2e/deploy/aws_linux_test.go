@@ -245,7 +245,7 @@ func (c *cloud) storesKeyAsTheExampleSays() {
 	}
 	c.does(`mkdir example && cd example
 		cp ` + examples + `/provider/provider.tf ` + examples + `/resources/iapmesh_provisioning_key/resource-stored.tf .
-		iapmesh admin issue terraform --profile-out production
+		iapmesh admin issue terraform --role owner --profile-out production
 		for version in 1 2; do
 			terraform apply -var key_version=$version
 			terraform plan -detailed-exitcode -var key_version=$version

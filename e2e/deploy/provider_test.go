@@ -148,8 +148,8 @@ func TestTerraformProviderManagesExamplesThroughMeshLifecycle(t *testing.T) {
 	t.Parallel()
 	m := harness.StartMesh(t)
 	tf := newTerraform(t, m.Env)
-	m.Run("admin", "issue", "terraform", "--profile-out", "production") // the profile name that the examples use
-	m.Run("delete", "route", "billing")                                 // this route of the development mesh has the same name as an example
+	m.Run("admin", "issue", "terraform", "--role", "owner", "--profile-out", "production") // as in the examples
+	m.Run("delete", "route", "billing")                                                    // an example has the same name
 
 	text, err := os.ReadFile(filepath.Join(providerDir, "examples/provider/provider.tf"))
 	if err != nil {

@@ -139,7 +139,7 @@ func TestTerraformIssuesRotatesAndRevokesProvisioningKeys(t *testing.T) {
 	})
 
 	profile := filepath.Join(m.Dir, "terraform.json")
-	m.Run("admin", "issue", "terraform", "--profile-out", profile)
+	m.Run("admin", "issue", "terraform", "--role", "owner", "--profile-out", profile)
 	content, err := os.ReadFile(profile)
 	if err != nil {
 		t.Fatal(err)

@@ -42,7 +42,7 @@ func (d *dataCentre) change(name string, edit func(*hostEntry)) {
 // addAuditMarker causes a recognizable audit record. The returned function checks that the audit log still
 // has that record and still verifies.
 func (d *dataCentre) addAuditMarker() (stillThere func()) {
-	d.does("iapmesh admin issue marker --profile-out marker.json")
+	d.does("iapmesh admin issue marker --role owner --profile-out marker.json")
 	stillThere = func() {
 		d.t.Helper()
 		harness.Eventually(d.t, machineWithin, "the audit log has the marker record and verifies", func() error {

@@ -14,12 +14,12 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// adminRequest returns a request to issue an administrator with the given name and a new key.
+// adminRequest returns a request to issue an owner with the given name and a new key.
 func adminRequest(t testing.TB, name string) *iapmeshv1.IssueAdminRequest {
 	t.Helper()
 	csr, err := keyring.NewCSR(newKey(t))
 	must.Do(t, err)
-	return &iapmeshv1.IssueAdminRequest{Name: name, Csr: csr}
+	return &iapmeshv1.IssueAdminRequest{Name: name, Csr: csr, Role: iapmeshv1.AdminRole_ADMIN_ROLE_OWNER}
 }
 
 func TestAdministratorCanBeIssuedIdempotentlyAndRevoked(t *testing.T) {
@@ -49,7 +49,8 @@ func TestAdministratorCanBeIssuedIdempotentlyAndRevoked(t *testing.T) {
 		t.Error("repeating the same request created or changed an administrator, want it idempotent")
 	}
 
-	same := &iapmeshv1.IssueAdminRequest{Name: "bert", Csr: request.Csr}
+	same := &iapmeshv1.IssueAdminRequest{Name: "bert", Csr: request.Csr, Role: request.Role}
+	noRole := &iapmeshv1.IssueAdminRequest{Name: "cy", Csr: adminRequest(t, "cy").Csr}
 	for what, tc := range map[string]struct {
 		request *iapmeshv1.IssueAdminRequest
 		kind    fault.Kind
@@ -58,7 +59,8 @@ func TestAdministratorCanBeIssuedIdempotentlyAndRevoked(t *testing.T) {
 		"a name that is taken": {adminRequest(t, "ana"), fault.Conflict, `"ana"`},
 		"a key that is taken":  {same, fault.Conflict, "bob"},
 		"no name":              {adminRequest(t, ""), fault.Invalid, "name"},
-		"no key":               {&iapmeshv1.IssueAdminRequest{Name: "cy"}, fault.Invalid, ""},
+		"no key":               {&iapmeshv1.IssueAdminRequest{Name: "cy", Role: request.Role}, fault.Invalid, ""},
+		"no role":              {noRole, fault.Invalid, "has no role"},
 	} {
 		before := len(w.view().Keyring.Admins)
 		_, err := w.Provision.IssueAdmin(txn.WithCaller(t.Context(), "admin/ana"), tc.request)

@@ -153,7 +153,8 @@ func TestCARotationIsRefusedAtMaximumNumberOfCAs(t *testing.T) {
 		must.Do(t, err)
 		// Issue an administrator under the current CA, so that the CA cannot be pruned.
 		_, err = w.Provision.IssueAdmin(txn.WithCaller(t.Context(), "admin/ana"),
-			&iapmeshv1.IssueAdminRequest{Name: fmt.Sprintf("admin-%d", n), Csr: csr})
+			&iapmeshv1.IssueAdminRequest{Name: fmt.Sprintf("admin-%d", n), Csr: csr,
+				Role: iapmeshv1.AdminRole_ADMIN_ROLE_OWNER})
 		must.Do(t, err)
 
 		w.clock.advance(24 * time.Hour)

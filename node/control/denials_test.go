@@ -92,7 +92,7 @@ func TestInvalidSignedDenialsAreRejected(t *testing.T) {
 	csr, err := keyring.NewCSR(bobKey)
 	must.Do(t, err)
 	_, err = w.Provision.IssueAdmin(txn.WithCaller(t.Context(), "admin/ana"),
-		&iapmeshv1.IssueAdminRequest{Name: "bob", Csr: csr})
+		&iapmeshv1.IssueAdminRequest{Name: "bob", Csr: csr, Role: iapmeshv1.AdminRole_ADMIN_ROLE_OWNER})
 	must.Do(t, err)
 
 	viewer, operator := newKey(t), newKey(t)

@@ -78,6 +78,12 @@ func (s *Service) RenewAdmin(
 func (s *Service) IssueAdmin(
 	ctx context.Context, req *iapmeshv1.IssueAdminRequest,
 ) (*iapmeshv1.IssueAdminResponse, error) {
+	// Only stored records may lack a role, which makes them owners.
+	if req.Role == iapmeshv1.AdminRole_ADMIN_ROLE_UNSPECIFIED {
+		return nil, fault.New(fault.Invalid, "administrator %.64q was not created, because the request has no "+
+			"role: set role to ADMIN_ROLE_VIEWER, ADMIN_ROLE_OPERATOR or ADMIN_ROLE_OWNER", req.Name)
+	}
+
 	order := adminRequest{csr: req.Csr, action: action.IssueAdmin, by: txn.Caller(ctx)}
 	issued, err := s.issueAdmin(ctx, order, func(t *txn.Tx, key ed25519.PublicKey) (keyring.Admin, error) {
 		return keyring.NewAdmin(req.Name, state.AdminRoleOf(req.Role), key, t.Now)

@@ -4420,7 +4420,7 @@ type IssueAdminRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`                            // unique among administrators that are not revoked
 	Csr           []byte                 `protobuf:"bytes,2,opt,name=csr,proto3" json:"csr,omitempty"`                              // DER-encoded PKCS #10 request for an Ed25519 key; only its public key is used
-	Role          AdminRole              `protobuf:"varint,3,opt,name=role,proto3,enum=iapmesh.v1.AdminRole" json:"role,omitempty"` // defaults to owner
+	Role          AdminRole              `protobuf:"varint,3,opt,name=role,proto3,enum=iapmesh.v1.AdminRole" json:"role,omitempty"` // required: viewer, operator or owner
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }

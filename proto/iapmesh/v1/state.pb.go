@@ -266,7 +266,7 @@ func (NodeState) EnumDescriptor() ([]byte, []int) {
 type AdminRole int32
 
 const (
-	AdminRole_ADMIN_ROLE_UNSPECIFIED AdminRole = 0 // treated as owner, because older records and requests have no role
+	AdminRole_ADMIN_ROLE_UNSPECIFIED AdminRole = 0 // invalid in a request; a stored record without a role is an owner
 	AdminRole_ADMIN_ROLE_VIEWER      AdminRole = 1 // has read-only access
 	AdminRole_ADMIN_ROLE_OPERATOR    AdminRole = 2 // can also end sessions and make reversible changes
 	AdminRole_ADMIN_ROLE_OWNER       AdminRole = 3 // has full access

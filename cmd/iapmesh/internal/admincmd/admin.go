@@ -98,7 +98,8 @@ func saveProfile(
 func newAdminIssueCommand(c *cli.Context) *cobra.Command {
 	var out, role string
 	cmd := c.AddChangeFlags(&cobra.Command{
-		Use: "issue admin NAME --profile-out FILE", Short: "Add an administrator and write their profile to a file",
+		Use:   "issue admin NAME --role ROLE --profile-out FILE",
+		Short: "Add an administrator and write their profile to a file",
 		Long: `Add an administrator and write their profile to a new file that only you can read. Share the
 file over a secure channel: anyone who has it can act as that administrator. The profile expires
 after 90 days unless it is renewed with "iapmesh renew admin".
@@ -115,7 +116,7 @@ Roles:
 		},
 	}, nil)
 	cmd.Flags().StringVar(&out, "profile-out", "", "`FILE|NAME` to save the new profile as")
-	cmd.Flags().StringVar(&role, "role", string(keyring.Owner), "administrator role: viewer, operator or owner")
+	cmd.Flags().StringVar(&role, "role", "", "the administrator's `ROLE`: viewer, operator or owner")
 	return cmd
 }
 
@@ -170,7 +171,7 @@ Profiles that the administrator issued remain valid. After the revocation, the c
 audit log and lists them, along with any profiles that they issued in turn.
 
 You cannot revoke yourself. If your own profile was stolen, ask another administrator to revoke it.
-If you are the only administrator, add a second one first with "iapmesh issue admin".`,
+If you are the only administrator, add a second owner first with "iapmesh issue admin".`,
 		Example: "  iapmesh revoke admin bob --reason \"left the company\" --wait",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			req.Admin = args[0]
