@@ -137,7 +137,8 @@ func (a *accessSearch) run(t *trial) {
 	if a.slice.set.cachedSite(t.request.Route).Accounts != nil {
 		q.fixed, q.ignored = needAccount, needAccount
 	}
-	a.slice.unsure = t.parts != nil || t.set.blindAt(t.set.routes[t.request.Route], &t.request.Principal)
+	a.slice.unsure = t.parts != nil || t.set.blindAt(t.route, &t.request.Principal) ||
+		t.route.partlyClosedTo(t.request)
 	a.complete = explore(q, more).notProven() == "" && len(a.cases) < maxCases
 }
 
@@ -187,6 +188,9 @@ func (t *trial) canApply(r *rule) bool {
 	as := *t
 	as.action = slices.Index(r.actions[:], true)
 	return !slices.ContainsFunc(as.misses(r), func(m miss) bool {
+		if m.closed != nil { // a closing for strangers may spare other requests
+			return len(m.closed.Strangers) == 0
+		}
 		return m.principal || m.blind || clauseNeeds(m.clause)&needContext&^t.lacks == 0
 	})
 }

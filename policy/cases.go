@@ -29,7 +29,8 @@ func (s *Set) Slice(r *Request) *Slice {
 
 	t := s.tryCaller(r, rt)
 	sl.rules, sl.has = rt.applicable(t), rt.operations
-	sl.unsure = t.parts != nil || s.blindAt(rt, &r.Principal) || r.Principal.UnverifiedEmail != ""
+	sl.unsure = t.parts != nil || s.blindAt(rt, &r.Principal) || r.Principal.UnverifiedEmail != "" ||
+		rt.partlyClosedTo(r)
 	if r.Principal.UnverifiedEmail != "" { // forbids also apply to an unverified address
 		sl.rules = uniqueRules(append(sl.rules, rt.applicable(s.tryCaller(asVerified(r), rt))...))
 	}

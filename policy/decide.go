@@ -143,7 +143,7 @@ func (s *Set) evaluate(r *Request, rt *route) Decision {
 					continue
 				}
 			}
-			if rule.who.matches(principal, tmp.groups) {
+			if rule.who.matches(principal, tmp.groups) && (rt.closings == nil || s.closingOf(rt, rule, r) == nil) {
 				tmp.candidates = append(tmp.candidates, rule)
 				n |= rule.needs
 			}

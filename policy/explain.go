@@ -92,6 +92,10 @@ func (s *Set) conditions(r *rule, missing []miss) (out []Condition) {
 			text = "during " + s.scheduleTexts(requirement.clause)
 		}
 
+		if requirement.closed != nil {
+			text = "not closed to " + requirement.closed.Reason
+		}
+
 		c := Condition{Text: text, About: topicsOf(n), Met: i < 0}
 		if requirement.principal && len(r.who.groups()) > 0 {
 			c.Groups = oneOf(r.who.groups())
@@ -102,7 +106,8 @@ func (s *Set) conditions(r *rule, missing []miss) (out []Condition) {
 		out = append(out, c)
 	}
 
-	if ids := r.who.ids(); len(ids) > 0 || r.who.is != "" {
+	closed := func(m miss) bool { return m.closed != nil }
+	if ids := r.who.ids(); len(ids) > 0 || r.who.is != "" || slices.ContainsFunc(missing, closed) {
 		n := needEmail
 		if slices.ContainsFunc(ids, func(id types.EntityUID) bool { return id.Type == typeGroup }) {
 			n = needGroups

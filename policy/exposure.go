@@ -30,31 +30,42 @@ func (s *Set) Exposure(route string) (e Exposure) {
 	return s.exposureTo(route, &Request{Anonymous: true})
 }
 
+// Stranger returns a user whom no policy names, with an email address at the given domain. No identity
+// provider can have the name in its subject.
+func Stranger(domain string) identity.Identity {
+	return identity.Identity{Subject: "no_provider/stranger", Email: "stranger.invalid@" + domain}
+}
+
 // StrangerExposure returns what a route's policies allow to a signed-in user who has no groups and no managed
 // device, and whose account, email address and domain no policy names. It omits the permits that give this
 // user nothing beyond public, which is what the route allows without sign-in. s may be nil.
 func (s *Set) StrangerExposure(route string, public Exposure) Exposure {
-	unlisted := identity.Identity{Subject: "stranger.invalid/stranger", Email: "stranger@stranger.invalid"}
-	e := s.exposureTo(route, &Request{Principal: unlisted})
+	return s.CallerExposure(route, Stranger("stranger.invalid"), public)
+}
 
-	// If a forbid applies only without sign-in, even a public permit gives a stranger more.
+// CallerExposure is like [Set.StrangerExposure], but for the given user or Service.
+func (s *Set) CallerExposure(route string, who identity.Identity, public Exposure) Exposure {
+	e := s.exposureTo(route, &Request{Principal: who})
+
+	// If a forbid applies only without sign-in, even a public permit gives the caller more.
 	if len(notCovered(public.forbids, e.forbids)) == 0 {
 		e.permits = notCovered(e.permits, public.permits)
 	}
 	return e
 }
 
-// exposureTo returns what a route's policies allow to a caller who has no groups.
+// exposureTo returns what a route's policies allow to a caller.
 func (s *Set) exposureTo(route string, caller *Request) (e Exposure) {
 	if s == nil || s.routes[route] == nil {
 		return e
 	}
 
 	rt, principal := s.routes[route], principalOf(caller)
+	groups := s.index.appendOf(nil, &caller.Principal)
 	f := constFolder{set: s, route: rt, caller: caller}
 	collect := func(forbid bool) (all []remainder) {
 		for r := range rt.each() {
-			if r.forbid != forbid || !r.who.matches(principal, nil) {
+			if r.forbid != forbid || !r.who.matches(principal, groups) || rt.closedTo(r, caller) {
 				continue
 			}
 			if rest, applies := f.rule(r); applies {
@@ -74,6 +85,11 @@ func (s *Set) exposureTo(route string, caller *Request) (e Exposure) {
 // Permits returns the sorted IDs of the policies that expose the route. For the result of [Set.Exposure], it
 // is empty if the route requires sign-in.
 func (e Exposure) Permits() []string { return idsOf(e.permits) }
+
+// Join returns the exposure to the callers of either e or other.
+func (e Exposure) Join(other Exposure) Exposure {
+	return Exposure{permits: slices.Concat(e.permits, other.permits), forbids: slices.Concat(e.forbids, other.forbids)}
+}
 
 // Beyond explains why e may allow more than an earlier exposure. It returns the IDs of e's new or changed
 // permits, and the IDs of the earlier forbids that were removed or changed.
@@ -108,7 +124,7 @@ func idsOf(policies []remainder) (ids []string) {
 		ids = append(ids, p.id)
 	}
 	slices.Sort(ids)
-	return ids
+	return slices.Compact(ids)
 }
 
 // Texts returns the sorted names of the Cedar texts that contain a forbid that may apply to a route, or a

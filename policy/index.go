@@ -333,6 +333,7 @@ type route struct {
 	refusesGroups bool
 	operations    Operations
 	endpoints     endpoints
+	closings      map[cedar.PolicyID][]*Closing // nil for most routes
 	// demands and requirements are computed on first use, because most routes never need them.
 	demandsOnce  sync.Once
 	demands      Demands

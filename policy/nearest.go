@@ -16,6 +16,7 @@ import (
 // trial evaluates a route's policies one by one for a request, to find out why they do not apply.
 type trial struct {
 	set       *Set
+	route     *route
 	request   *Request
 	principal types.EntityUID
 	groups    []types.EntityUID // the caller's groups that policies name
@@ -30,7 +31,7 @@ type trial struct {
 
 // try prepares a trial for policies that read the attributes in n.
 func (s *Set) try(r *Request, rt *route, n needs) *trial {
-	t := &trial{set: s, request: r, principal: principalOf(r), action: actionNumber(r.Method),
+	t := &trial{set: s, route: rt, request: r, principal: principalOf(r), action: actionNumber(r.Method),
 		groups: s.index.appendOf(nil, &r.Principal), lacks: rt.operations.lacks()}
 	if rt.endpoints.exclude(r) {
 		t.endpoints = &rt.endpoints
@@ -68,6 +69,7 @@ func (s *Set) tryCaller(r *Request, rt *route) *trial {
 type miss struct {
 	principal, action bool
 	endpoint          string            // describes the endpoints to which the policy is limited
+	closed            *Closing          // keeps the policy from admitting the caller; principal is set too
 	ownAccount        bool              // the policy does not name the personal account
 	blind             bool              // the user's groups are not known
 	clause            ast.ConditionType // the unmet clause, unless principal or action is set
@@ -98,6 +100,8 @@ func (t *trial) unmet(r *rule, action int) []miss {
 	}
 	if !scope.matches(t.principal, t.groups) {
 		out = append(out, miss{principal: true, blind: groupsUnknown})
+	} else if c := t.set.closingOf(t.route, r, t.request); c != nil {
+		out = append(out, miss{principal: true, closed: c})
 	}
 
 	if t.endpoints != nil && r.permitsTools() {
@@ -231,6 +235,8 @@ func (r *rule) texts(missing []miss) []string {
 	for _, m := range missing {
 		text := ""
 		switch {
+		case m.closed != nil:
+			text = "if it were not closed to " + m.closed.Reason
 		case m.principal:
 			text = r.who.text()
 		case m.action:

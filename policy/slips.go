@@ -32,6 +32,8 @@ type Slip struct {
 	// Once is set if the value is often intentional, so the slip should be reported only when the rule is
 	// written.
 	Once bool
+	// Evident is set if the form of the value shows that it is a mistake, although a request could have it.
+	Evident bool
 
 	Unproven bool // the search was inconclusive
 	NoRoute  bool // the whole rule applies to no route
@@ -73,6 +75,26 @@ func (s *Set) Values(owners []Owner) map[Owner]map[string]bool {
 		}
 	}
 	return out
+}
+
+// Excludes reports whether a Cedar text keeps out the callers or requests that have a value: in a forbid, or as an
+// exception to a permit. s may be nil.
+func (s *Set) Excludes(text, value string) bool {
+	if s == nil {
+		return false
+	}
+
+	for _, r := range s.byID {
+		if r.text != text {
+			continue
+		}
+		for t := range formulaOf(r).terms() {
+			if t.negated != r.forbid && t.text() == value {
+				return true
+			}
+		}
+	}
+	return false
 }
 
 // ReadClock returns the owners whose slips depend on the current time.
@@ -213,7 +235,7 @@ func (c *ruleCheck) run(f *formula) {
 		if t.negated && c.find(nil, t.unnegated()) == nil && c.impossible(t.unnegated()) {
 			c.add(t, Slip{Text: "is never true" + c.reason(t)})
 		} else if why, once := c.unlikely(t); why != "" {
-			c.add(t, Slip{Text: "is probably a mistake: " + why, Once: once})
+			c.add(t, Slip{Text: "is probably a mistake: " + why, Once: once, Evident: !once})
 		}
 	}
 

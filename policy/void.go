@@ -98,13 +98,25 @@ func (c *voidCheck) route(name string) (out []Slip) {
 		advisor.at, advisor.rule = c.at, c.rule
 		found := c.firstFinding()
 		if text := advisor.withRemedy(found); text != "" {
-			out = append(out, Slip{Owner: Owner{Route: name}, Text: text, Unproven: found.unproven})
+			out = append(out, Slip{Owner: Owner{Route: name}, Text: text, Unproven: found.unproven,
+				Values: c.rule.requestClauses()})
 		}
 		if c.steps >= maxVoidSteps {
 			return append(out, unchecked(name, tooManyCombinations))
 		}
 	}
 	return out
+}
+
+// requestClauses returns the rule's clauses that read the request. They stay the same if only the rule's callers
+// change.
+func (r *rule) requestClauses() (texts []string) {
+	for _, c := range r.tree.Conditions {
+		if clauseNeeds(c)&needContext != 0 {
+			texts = append(texts, clause(c))
+		}
+	}
+	return texts
 }
 
 // firstFinding returns the first finding among the permit's audiences, or nil if its safeguards are effective

@@ -16,9 +16,9 @@ import (
 )
 
 // outOfBounds returns the parts of a route that its zone does not permit.
-func outOfBounds(e *resource.ZoneEditors, r *resource.Route) (found violations) {
+func outOfBounds(e *resource.ZoneEditors, r *resource.Route) (found resource.Violations) {
 	refuse := func(field, value, what string, permitted []string) {
-		found.add(field, "Zone/%s does not permit %.100q (permitted %s: %s)", r.Zone, value, what, list(permitted))
+		found.Add(field, "Zone/%s does not permit %.100q (permitted %s: %s)", r.Zone, value, what, list(permitted))
 	}
 
 	for _, host := range r.Hosts {
@@ -40,7 +40,7 @@ func outOfBounds(e *resource.ZoneEditors, r *resource.Route) (found violations) 
 
 		switch field := fmt.Sprintf("upstreams[%d]", i); {
 		case u.Region == "":
-			found.add(field+".region", "is required in Zone/%s (permitted regions: %s)", r.Zone, list(regions))
+			found.Add(field+".region", "is required in Zone/%s (permitted regions: %s)", r.Zone, list(regions))
 		case patterns[u.Region] == nil:
 			refuse(field+".region", u.Region, "regions", regions)
 		case !slices.ContainsFunc(patterns[u.Region], admits):
@@ -57,7 +57,7 @@ func outOfBounds(e *resource.ZoneEditors, r *resource.Route) (found violations) 
 	// affects the sessions of that group's provider.
 	for _, g := range groupsOf(r) {
 		if !strings.Contains(g.name, "/") {
-			found.add(g.field, "write %.100q as PROVIDER/GROUP (permitted identity providers: %s)", g.name,
+			found.Add(g.field, "write %.100q as PROVIDER/GROUP (permitted identity providers: %s)", g.name,
 				list(e.IdentityProviders))
 		} else if !slices.Contains(e.IdentityProviders, providerOf(g.name)) {
 			refuse(g.field, g.name, "identity providers", e.IdentityProviders)
@@ -66,7 +66,7 @@ func outOfBounds(e *resource.ZoneEditors, r *resource.Route) (found violations) 
 
 	for i, rule := range r.Allow {
 		if rule.Anyone && !e.Public {
-			found.add(fmt.Sprintf("allow[%d].anyone", i), "Zone/%s does not permit access without sign-in "+
+			found.Add(fmt.Sprintf("allow[%d].anyone", i), "Zone/%s does not permit access without sign-in "+
 				"(editors.public is false)", r.Zone)
 		}
 	}
@@ -94,12 +94,15 @@ func Findings(before, after *resource.Configuration, nodes []*keyring.Node) (out
 
 		routes := 0
 		for _, r := range after.Routes {
-			if r.Zone != name || !zoneChanged && !changed(r.Ref()) || len(ownersOnly(after, r)) > 0 {
+			if r.Zone != name || !zoneChanged && !changed(r.Ref()) || len(after.OwnerOnly(r)) > 0 {
 				continue
 			}
 
 			routes++
-			if found := outOfBounds(editors, r); len(found) > 0 {
+			// A rule for anyone in a private zone is closed, and has its own finding.
+			found := slices.DeleteFunc(outOfBounds(editors, r),
+				func(v resource.Violation) bool { return strings.HasSuffix(v.Field, ".anyone") })
+			if len(found) > 0 {
 				warn(r.Ref(), "%s. The route stays in force, but editors can only correct or delete it. "+
 					"If it belongs to an Ingress, the Ingress controller will update or delete it", found[0])
 			}

@@ -37,9 +37,9 @@ func staysWithin(r, stored *resource.Route) bool {
 		r.UpstreamPath == stored.UpstreamPath && r.TCPPort() == stored.TCPPort()
 }
 
-func checkCaching(c *resource.Configuration, r *resource.Route) (found violations) {
+func checkCaching(c *resource.Configuration, r *resource.Route) (found resource.Violations) {
 	for _, name := range RefusedCacheHeaders(c, r) {
-		found.add("response_headers", "this %s lets a CDN or other shared cache serve protected responses to "+
+		found.Add("response_headers", "this %s lets a CDN or other shared cache serve protected responses to "+
 			"anyone. Editors of Zone/%s cannot add such a header, widen it, or extend it to other hosts or paths "+
 			"(editors.public is false): remove the header or make it private, or ask an owner", name, r.Zone)
 	}

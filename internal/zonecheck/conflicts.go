@@ -119,7 +119,7 @@ func (x routeIndex) firstConflict(r *resource.Route) (other, shared string) {
 
 // checkConflicts rejects upstreams and hosts that would bypass or shadow a route that the zone's editors
 // cannot change.
-func (c *change) checkConflicts(r *resource.Route) (found violations) {
+func (c *change) checkConflicts(r *resource.Route) (found resource.Violations) {
 	// If an owner has already let this route share an upstream or a host with another route, editors may keep
 	// that overlap. They cannot extend it to other paths or protocols.
 	kept := c.Config.Route(r.Name)
@@ -134,16 +134,16 @@ func (c *change) checkConflicts(r *resource.Route) (found violations) {
 
 		field, e := fmt.Sprintf("upstreams[%d].url", i), endpointOf(u)
 		if other := c.index.foreignRoute(e, r.Zone); other != "" {
-			found.add(field, "%.100q is also an upstream of Route/%s, which editors of Zone/%s cannot change: "+
+			found.Add(field, "%.100q is also an upstream of Route/%s, which editors of Zone/%s cannot change: "+
 				"use another address, or ask an owner", u.URL, other, r.Zone)
 		} else if c.nodePorts[endpoint{host: e.host, port: e.port}] {
-			found.add(field, "%.100q is a port of a mesh node: use another address, or ask an owner", u.URL)
+			found.Add(field, "%.100q is a port of a mesh node: use another address, or ask an owner", u.URL)
 		}
 	}
 
 	for _, host := range r.Hosts {
 		if other := c.index.hostRoute(host, r.Zone); other != "" && !slices.Contains(kept.Hosts, host) {
-			found.add("hosts", "%s overlaps with a host or audience of Route/%s, which only owners can "+
+			found.Add("hosts", "%s overlaps with a host or audience of Route/%s, which only owners can "+
 				"change: use another host, or ask an owner", host, other)
 		}
 	}
@@ -190,7 +190,7 @@ func conflictFindings(before, after *resource.Configuration) (out finding.List) 
 
 // editableIn returns the zone whose editors can change a route, or "".
 func editableIn(c *resource.Configuration, r *resource.Route) string {
-	if c.DelegatedZones[r.Zone] == nil || len(ownersOnly(c, r)) > 0 {
+	if c.DelegatedZones[r.Zone] == nil || len(c.OwnerOnly(r)) > 0 {
 		return ""
 	}
 	return r.Zone

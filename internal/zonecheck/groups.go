@@ -41,7 +41,7 @@ func groupsOf(r *resource.Route) (uses []groupUse) {
 
 // checkNewGroups rejects new group names that would affect sessions on other routes. The route has passed the
 // bounds check, so the groups' providers exist.
-func (c *change) checkNewGroups(r *resource.Route) (found violations) {
+func (c *change) checkNewGroups(r *resource.Route) (found resource.Violations) {
 	for _, g := range groupsOf(r) {
 		provider := providerOf(g.name)
 		_, named := slices.BinarySearch(c.Config.Policy.Groups(provider), g.name)
@@ -51,12 +51,12 @@ func (c *change) checkNewGroups(r *resource.Route) (found violations) {
 
 		switch err := c.Config.Providers[provider].CheckGroupName(g.name); {
 		case err != nil:
-			found.add(g.field, "%v", err)
+			found.Add(g.field, "%v", err)
 		case !named && hasListSyntax(g.name):
-			found.add(g.field, "%.80q looks like part of a list or an LDAP name, so it could match other groups and "+
+			found.Add(g.field, "%.80q looks like part of a list or an LDAP name, so it could match other groups and "+
 				"affect sessions on other routes: ask an owner to use it in a rule first", g.name)
 		case g.denied && c.countDenied(g.name) > maxDeniedGroups:
-			found.add(g.field, "with %.80q, the mesh's deny rules and policies would name more than %d groups of "+
+			found.Add(g.field, "with %.80q, the mesh's deny rules and policies would name more than %d groups of "+
 				"%s: use allow rules, or ask an owner", g.name, maxDeniedGroups, provider)
 		}
 	}

@@ -39,12 +39,12 @@ func usageOf(routes []resource.Document) (u usage) {
 }
 
 // checkQuotas rejects growth beyond a quota. A zone that already exceeds a quota can still change or shrink.
-func (c *change) checkQuotas(zone string) (found violations) {
+func (c *change) checkQuotas(zone string) (found resource.Violations) {
 	maxRoutes := cmp.Or(c.Config.DelegatedZones[zone].MaxRoutes, defaultMaxRoutes)
 	shares := (maxRoutes + defaultMaxRoutes - 1) / defaultMaxRoutes
 	check := func(what string, before, after, limit int) {
 		if after > limit && after > before {
-			found.add("editors.max_routes", "the zone would have %d %s, but permits %d: remove some, or ask an "+
+			found.Add("editors.max_routes", "the zone would have %d %s, but permits %d: remove some, or ask an "+
 				"owner to raise max_routes", after, what, limit)
 		}
 	}

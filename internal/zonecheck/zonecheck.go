@@ -12,7 +12,6 @@ package zonecheck
 
 import (
 	"errors"
-	"fmt"
 	"maps"
 	"slices"
 	"strings"
@@ -25,8 +24,8 @@ import (
 )
 
 const (
-	maxErrors = 50 // maximum errors in one refusal
-	maxListed = 10 // maximum names in one message
+	maxErrors = resource.MaxViolations // maximum errors in one refusal
+	maxListed = 10                     // maximum names in one message
 )
 
 // Request describes a change requested by a caller who is not an owner.
@@ -45,11 +44,11 @@ func Check(r Request) error {
 	c := newChange(r)
 
 	var errs []error
-	refuse := func(ref resource.Ref, found violations) {
+	refuse := func(ref resource.Ref, found resource.Violations) {
 		for _, v := range found[:min(len(found), maxErrors-len(errs))] {
 			err := diag.At(phrase.Clip(ref.String(), 100), fault.New(fault.Denied, "%s", v))
 			errs = append(errs, fault.WithCode(err, diag.ErrorZoneBounds,
-				diag.Resource(ref.Kind).Ref(ref.Name), diag.Field.Ref(v.field)))
+				diag.Resource(ref.Kind).Ref(ref.Name), diag.Field.Ref(v.Field)))
 		}
 	}
 
@@ -83,7 +82,7 @@ func CheckRoute(c *resource.Configuration, r *resource.Route) error {
 	}
 
 	var errs []error
-	for _, v := range slices.Concat(ownersOnly(c, r), outOfBounds(editors, r)) {
+	for _, v := range slices.Concat(c.OwnerOnly(r), outOfBounds(editors, r)) {
 		errs = append(errs, fault.New(fault.Denied, "%s", v))
 	}
 	return errors.Join(errs...)
@@ -91,19 +90,6 @@ func CheckRoute(c *resource.Configuration, r *resource.Route) error {
 
 // Editable reports whether the editors of a stored route's zone can change or delete it.
 func Editable(c *resource.Configuration, r *resource.Route) bool { return editableIn(c, r) != "" }
-
-// violation is a reason why editors cannot write a field.
-type violation struct{ field, text string }
-
-func (v violation) String() string { return v.field + ": " + v.text }
-
-type violations []violation
-
-func (v *violations) add(field, format string, args ...any) {
-	if len(*v) < maxErrors {
-		*v = append(*v, violation{field, fmt.Sprintf(format, args...)})
-	}
-}
 
 // change is a request with indexes of the routes that would result.
 type change struct {
@@ -149,32 +135,32 @@ func newChange(r Request) *change {
 }
 
 // checkStored checks that the caller may replace or delete whatever is stored under a name.
-func (c *change) checkStored(ref resource.Ref) (found violations) {
+func (c *change) checkStored(ref resource.Ref) (found resource.Violations) {
 	if ref.Kind != "Route" {
-		found.add("kind", "editors can change only Routes: ask an owner")
+		found.Add("kind", "editors can change only Routes: ask an owner")
 		return found
 	}
 
 	if stored := c.Config.Route(ref.Name); stored != nil {
 		for _, v := range c.checkEditable(stored) {
-			found.add(v.field, "%s. This concerns the stored route with this name, which is therefore "+
-				"read-only for you: ask an owner", v.text)
+			found.Add(v.Field, "%s. This concerns the stored route with this name, which is therefore "+
+				"read-only for you: ask an owner", v.Text)
 		}
 	}
 	return found
 }
 
-func (c *change) checkEditable(r *resource.Route) (found violations) {
+func (c *change) checkEditable(r *resource.Route) (found resource.Violations) {
 	if !slices.Contains(c.Zones, r.Zone) {
-		found.add("zone", "must be a zone that you can edit (%s)", list(c.Zones))
+		found.Add("zone", "must be a zone that you can edit (%s)", list(c.Zones))
 		return found
 	}
-	return ownersOnly(c.Config, r)
+	return c.Config.OwnerOnly(r)
 }
 
 // checkRoute checks the new version of a route. The route cannot change zones, because the names of both
 // versions begin with their zone.
-func (c *change) checkRoute(r *resource.Route) violations {
+func (c *change) checkRoute(r *resource.Route) resource.Violations {
 	if found := c.checkEditable(r); len(found) > 0 {
 		return found
 	}

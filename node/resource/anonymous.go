@@ -2,31 +2,63 @@ package resource
 
 import (
 	"fmt"
-	"slices"
 
 	"github.com/iapmesh/iapmesh/internal/diag"
+	"github.com/iapmesh/iapmesh/policy"
 )
 
-// anonymousLogins finds the SSH and PostgreSQL routes that need no sign-in. The node logs in on the caller's
-// behalf, so the server does not ask the caller for a credential either.
-func (c *Configuration) anonymousLogins() (found []Hazard) {
-	for _, r := range c.Routes {
-		if r.Gateway() == "" || r.needsSignIn() {
-			continue
-		}
+// closeToAnonymous closes the rules that must not admit callers without a sign-in, and returns their hazards.
+func (c *Configuration) closeToAnonymous(r *Route) []Hazard {
+	var h Hazard
+	var permits []string
+	switch editors := c.DelegatedZones[r.Zone]; {
+	case r.Gateway() != "" && !r.needsSignIn():
+		h, permits = c.anonymousLogin(r)
+	case editors != nil && !editors.Public:
+		h, permits = c.publicInPrivateZone(r)
+	}
+	if len(permits) == 0 || c.Accepts(r.Ref(), h.Code) {
+		return nil
+	}
 
-		rules := c.exposure(r).Permits()
-		for i, item := range r.Allow { // include rules that a deny currently overrides
-			if id := fmt.Sprintf("%s#%d", r.Name, i); item.Anyone && !slices.Contains(rules, id) {
-				rules = append(rules, id)
-			}
-		}
-		if len(rules) > 0 {
-			found = append(found, Hazard{Code: diag.FindingAnonymousLogin, Resource: r.Ref(),
-				Problem: fmt.Sprintf("%s allows anyone to log in to the %s:// upstream, without a sign-in or any "+
-					"credential", someOf(rules), r.Gateway()),
-				Remedy: "specify groups or users"})
+	h.Resource, h.Closed = r.Ref(), true
+	c.Policy.Close(r.Name, policy.Closing{Permits: permits, Reason: "callers who have not signed in",
+		Callers: func(q *policy.Request) bool { return q.Anonymous }})
+	return []Hazard{h}
+}
+
+// anonymousLogin finds the permits of an SSH or PostgreSQL route that need no sign-in. The node logs in on the
+// caller's behalf, so the server does not ask the caller for a credential either.
+func (c *Configuration) anonymousLogin(r *Route) (h Hazard, permits []string) {
+	exposure := c.exposure(r)
+	permits = sortedSet(append(exposure.Permits(), r.permitsForAnyone()...)) // also those that a deny overrides
+
+	return Hazard{Code: diag.FindingAnonymousLogin, exposure: exposure,
+		Problem: fmt.Sprintf("%s lets anyone log in to the %s:// upstream, without a sign-in or any credential",
+			r.ruleNames(permits), r.Gateway()),
+		Remedy: "allow groups or users instead, or write authenticated: true for everyone who can sign in"}, permits
+}
+
+// publicInPrivateZone finds an editor's rules that allow anyone in a zone that is not public. As everywhere
+// else, a route is an editor's if editors can change it.
+func (c *Configuration) publicInPrivateZone(r *Route) (h Hazard, permits []string) {
+	permits = r.permitsForAnyone()
+	if len(permits) == 0 || len(c.OwnerOnly(r)) > 0 {
+		return h, nil
+	}
+
+	return Hazard{Code: diag.FindingZonePublic, OnlyIfEdited: true, // an owner may make the zone private
+		Problem: fmt.Sprintf("%s admits anyone without a sign-in, although editors.public is false in Zone/%s",
+			r.ruleNames(permits), r.Zone),
+		Remedy: "allow groups or users instead, or set editors.public in the Zone"}, permits
+}
+
+// permitsForAnyone returns the policy IDs of the route's rules that say "anyone: true".
+func (r *Route) permitsForAnyone() (ids []string) {
+	for i, item := range r.Allow {
+		if item.Anyone {
+			ids = append(ids, fmt.Sprintf("%s#%d", r.Name, i))
 		}
 	}
-	return found
+	return ids
 }

@@ -28,6 +28,7 @@ type Configuration struct {
 	docs      map[Ref]Document   // docs and regions are the inputs to Compile
 	regions   []string
 	slipCache *slipCache
+	closed    []Hazard // see closeHazards
 
 	TemporaryGroups map[string]*TemporaryGroup // by name
 	DelegatedZones  map[string]*ZoneEditors    // the zones that have editors, by name
@@ -171,6 +172,7 @@ func compileAfter(earlier *policy.Set, docs []Document, regions []string) (*Conf
 	}
 
 	c.Policy = set
+	c.closeHazards()
 	return c, nil
 }
 

@@ -1,6 +1,7 @@
 package resource
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -8,6 +9,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/diag/finding"
+	"github.com/iapmesh/iapmesh/policy"
 )
 
 // Hazard is a part of a configuration that is evidently a mistake, such as a rule that admits strangers. A
@@ -23,16 +25,29 @@ type Hazard struct {
 	Problem string // who gets in, as in "allow[0] admits anyone who creates an account at gitlab.com"
 	Remedy  string // the correct form, as in "allow a group instead"
 	Closed  bool   // as long as the hazard is stored, the mesh does not admit those whom Problem names
+	Stored  string // a sentence on how the mesh treats the stored hazard, if Closed does not describe it
 
 	// OnlyIfEdited is set if a change to another resource may cause the hazard, because that change is meant
 	// to close it.
 	OnlyIfEdited bool
+
+	exposure policy.Exposure // what the callers whom Problem names would be allowed, if that is known
+}
+
+// exceeds reports whether h lets its callers do more than an earlier version of the same hazard. Removing a deny
+// cannot widen a closed rule.
+func (h Hazard) exceeds(earlier Hazard) bool {
+	permits, forbids := h.exposure.Beyond(earlier.exposure)
+	return len(permits) > 0 || len(forbids) > 0 && !h.Closed
 }
 
 // hazardChecks lists the checks that find hazards, most serious first. Each depends only on the
 // configuration. The list is never modified.
 var hazardChecks = []func(*Configuration) []Hazard{
-	(*Configuration).anonymousLogins,
+	func(c *Configuration) []Hazard { return c.closed },
+	(*Configuration).voidHazards,
+	(*Configuration).evidentSlips,
+	(*Configuration).servicesWithoutSettings,
 }
 
 // Hazards returns the hazards that no owner has accepted. The result is cached, and must not be modified.
@@ -61,13 +76,18 @@ func (c *Configuration) hazardFindings(ch Change) (out finding.List) {
 		resource      Ref
 		code, subject string
 	}
-	stored := map[identity]bool{}
+	stored := map[identity][]Hazard{}
 	for _, h := range ch.Before.Hazards() {
-		stored[identity{h.Resource, h.Code, h.Subject}] = true
+		id := identity{h.Resource, h.Code, h.Subject}
+		stored[id] = append(stored[id], h)
 	}
 
 	for _, h := range hazards {
-		introduced := !stored[identity{h.Resource, h.Code, h.Subject}]
+		id, introduced := identity{h.Resource, h.Code, h.Subject}, true
+		if earlier := stored[id]; len(earlier) > 0 { // each stored hazard excuses only one
+			introduced = h.exceeds(earlier[0])
+			stored[id] = earlier[1:]
+		}
 		if ch.Before == nil || h.OnlyIfEdited {
 			introduced = introduced && ch.Changed(h.Resource)
 		}
@@ -83,29 +103,55 @@ func (c *Configuration) hazardFindings(ch Change) (out finding.List) {
 
 // refusal returns the finding that refuses a change that introduces the hazard.
 func (h Hazard) refusal() finding.List {
-	return finding.About(h.Code, h.Resource, h.Problem+". "+h.Edit())
+	return finding.About(h.Code, h.Resource, sentences(h.Problem, h.Edit()))
 }
 
 // Warning describes a stored hazard and how to resolve it, without naming the resource.
 func (h Hazard) Warning() string {
+	treatment := h.Stored
 	if h.Closed {
-		return h.Problem + ", so the rule is closed to them. " + h.Edit()
+		treatment = cmp.Or(treatment, "The rule is closed to these callers")
 	}
-	return h.Problem + ". " + h.Edit()
+	return sentences(h.Problem, treatment, h.Edit())
 }
 
 // Edit returns the sentences that say how to correct the hazard, and how to accept it.
 func (h Hazard) Edit() string {
-	text := "To correct this, " + h.Remedy
+	correction := "To correct this, " + h.Remedy
+	if h.Remedy == "" { // the problem's text includes it
+		correction = ""
+	}
 	if !slices.Contains(acceptable[h.Resource.Kind], h.Code) {
-		return text
+		return correction
 	}
 
 	form := fmt.Sprintf("accept: [%s]", h.Code)
 	if h.Resource.Kind == "Route" {
 		form = fmt.Sprintf("tags: {%s: %s}", acceptTag, h.Code)
 	}
-	return fmt.Sprintf("%s. If it is intended, an owner can add %s to the %s", text, form, h.Resource.Kind)
+	return sentences(correction,
+		fmt.Sprintf("If it is intended, an owner can add %s to the %s", form, h.Resource.Kind))
+}
+
+// sentences joins the texts that are not empty. A text that spans several lines ends with a suggested resource,
+// which must stay at the end so that it can be copied.
+func sentences(texts ...string) (joined string) {
+	resource := ""
+	for _, text := range texts {
+		if prose, rest, ok := strings.Cut(text, "\n"); ok {
+			text, resource = prose, "\n"+rest
+		}
+
+		switch {
+		case joined == "" || text == "":
+			joined += text
+		case strings.HasSuffix(joined, "?") || strings.HasSuffix(joined, ":"):
+			joined += " " + text
+		default:
+			joined += ". " + text
+		}
+	}
+	return joined + resource
 }
 
 // acceptTag is the tag that lists a route's accepted codes, separated by commas or spaces. Routes use a tag

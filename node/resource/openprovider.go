@@ -3,76 +3,101 @@ package resource
 import (
 	"fmt"
 	"net/url"
-	"slices"
 	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/diag"
-	"github.com/iapmesh/iapmesh/internal/diag/finding"
+	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/shorthand"
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// openProviderFindings warns if a change makes r allow any account of a provider at which anyone can sign up.
-// The change may be to the route, to a Policy or to the provider. A route that already allowed those accounts
-// gets a warning only if it now allows them more.
-func (c *Configuration) openProviderFindings(r *Route, before *Configuration) (warnings finding.List) {
-	providers := c.openProviders(r)
-	if len(providers) == 0 {
-		return nil
-	}
-	now := c.strangerExposure(r)
-	if len(now.Permits()) == 0 {
-		return nil
-	}
+// personalGoogleDomain is the domain of the addresses that Google gives to anyone who signs up.
+const personalGoogleDomain = "gmail.com"
 
-	old := before.Route(r.Name)
-	for _, p := range providers {
-		// Compare by issuer, because renaming a provider admits nobody new.
-		sameAccounts := func(q *IdentityProvider) bool { return q.accountsURL() == p.accountsURL() }
-		var was policy.Exposure
-		if old != nil && slices.ContainsFunc(before.openProviders(old), sameAccounts) {
-			was = before.strangerExposure(old)
-		}
-
-		if why := widenedBy(now, was); len(why) > 0 {
-			warnings = append(warnings, finding.New(diag.FindingOpenProvider, openProviderText(r, p, why),
-				diag.Route.Ref(r.Name), finding.Object(p.Ref().String())))
-		}
-	}
-	return warnings
-}
-
-func openProviderText(r *Route, p *IdentityProvider, why []string) string {
-	const advice = "allow only specific groups, users or email domains"
-
-	rule := fmt.Sprintf("it allows any account of the identity provider %s (%s)", p.Name,
-		strings.Join(why, "; "))
-	switch {
-	case p.isAuth0():
-		return fmt.Sprintf("%s may be open to the public: %s, and anyone may be able to sign up there. Disable "+
-			"sign-ups and social connections in Auth0, or %s", r.Ref(), rule, advice)
-	case p.Product() == Google:
-		return fmt.Sprintf("%s may be open to the public: %s, and anyone can create an account there. Make sure "+
-			"that the Google app's audience is Internal, or %s", r.Ref(), rule, advice)
-	}
-	return fmt.Sprintf("%s is open to the public: %s, and anyone can create an account there. To prevent "+
-		"this, %s", r.Ref(), rule, advice)
-}
-
-// strangerExposure returns what a route allows to a user whom no rule names, beyond what it allows without a
-// sign-in.
-func (c *Configuration) strangerExposure(r *Route) policy.Exposure {
-	return c.Policy.StrangerExposure(r.Name, c.exposure(r))
-}
-
-// openProviders returns the route's identity providers at which anyone can sign up, or may be able to.
-func (c *Configuration) openProviders(r *Route) (open []*IdentityProvider) {
-	for _, name := range r.IdentityProviders {
-		if p := c.Providers[name]; p != nil && (shorthand.OpenToAll(p.OIDC.Issuer) || p.isAuth0()) {
-			open = append(open, p)
+// openProviders returns the identity providers at which anyone can sign up, or may be able to, by name.
+func (c *Configuration) openProviders() map[string]*IdentityProvider {
+	open := map[string]*IdentityProvider{}
+	for name, p := range c.Providers {
+		if shorthand.OpenToAll(p.OIDC.Issuer) || manyTenants.MatchString(p.OIDC.Issuer) || p.isAuth0() {
+			open[name] = p
 		}
 	}
 	return open
+}
+
+// closeToStrangers closes the route's rules that admit any account of an open provider, and returns a hazard
+// for each such provider. The rules still admit the users of other providers, and Services.
+func (c *Configuration) closeToStrangers(r *Route, open map[string]*IdentityProvider) (found []Hazard) {
+	if len(open) == 0 || c.Accepts(r.Ref(), diag.FindingOpenProvider) {
+		return nil
+	}
+
+	for _, name := range r.IdentityProviders {
+		p := open[name]
+		if p == nil {
+			continue
+		}
+
+		// A stranger can also have an address at a free mail service, which a rule may allow as a domain.
+		strangers := []identity.Identity{policy.Stranger("stranger.invalid"), policy.Stranger(personalGoogleDomain)}
+		public := c.exposure(r)
+		exposure := c.Policy.CallerExposure(r.Name, strangers[0], public).
+			Join(c.Policy.CallerExposure(r.Name, strangers[1], public))
+		permits := exposure.Permits()
+		if len(permits) == 0 {
+			return nil
+		}
+
+		// The subject is the issuer, because renaming a provider admits nobody new.
+		h := p.strangerHazard(r.ruleNames(permits))
+		h.Code, h.Resource, h.Subject, h.exposure = diag.FindingOpenProvider, r.Ref(), p.accountsURL(), exposure
+		found = append(found, h)
+
+		if closing := p.strangerClosing(); closing.Callers != nil {
+			closing.Permits, closing.Strangers = permits, strangers
+			c.Policy.Close(r.Name, closing)
+		}
+	}
+	return found
+}
+
+// strangerHazard returns the texts of the hazard for rules that admit any account of the provider. Google and
+// Auth0 can restrict who signs in, which the mesh cannot see, so their stored rules are kept.
+func (p *IdentityProvider) strangerHazard(rules string) Hazard {
+	admits := fmt.Sprintf("%s admits any account of the identity provider %s", rules, p.Name)
+	group := fmt.Sprintf("allow a group instead, such as allow: [{groups: [%s/GROUP]}]", p.Name)
+	switch {
+	case p.isAuth0():
+		return Hazard{Remedy: group, Problem: admits + ", where anyone can sign up unless sign-ups and social " +
+			"connections are disabled in Auth0"}
+	case p.Product() == Google:
+		return Hazard{
+			Problem: admits + ", where anyone can create an account unless the Google app's audience is Internal",
+			Remedy:  "allow your domain instead, such as allow: [{domains: [example.com]}]",
+			Stored:  "The rule is closed to accounts outside Google Workspace"}
+	}
+	return Hazard{Problem: admits + ", where anyone can create an account", Remedy: group, Closed: true}
+}
+
+// strangerClosing says which of the provider's users a stored rule for any account does not admit. Callers is
+// nil if the rule admits them all.
+func (p *IdentityProvider) strangerClosing() policy.Closing {
+	signedInHere := func(q *policy.Request) bool { return !q.Anonymous && q.Principal.Provider() == p.Name }
+	switch {
+	case p.isAuth0():
+		return policy.Closing{}
+	case p.Product() == Google:
+		return policy.Closing{Reason: "accounts outside Google Workspace", Callers: func(q *policy.Request) bool {
+			return signedInHere(q) && lacksHostedDomain(&q.Principal)
+		}}
+	}
+	return policy.Closing{Reason: "unnamed accounts of " + p.Name, Callers: signedInHere}
+}
+
+// lacksHostedDomain reports whether a Google user signed in without the claim hd, which only Workspace accounts
+// have. Sessions do not store the claim, but without it, a sign-in trusts no address other than Gmail's.
+func lacksHostedDomain(who *identity.Identity) bool {
+	return who.Email == "" || strings.HasSuffix(strings.ToLower(who.Email), "@"+personalGoogleDomain)
 }
 
 // isAuth0 reports whether the provider is an Auth0 tenant. A tenant allows sign-ups by default, and the mesh

@@ -111,6 +111,16 @@ func (c *Configuration) ReviewContext(ctx context.Context, ch Change) (finding.L
 				continue
 			}
 
+			if changed(d.Ref()) {
+				switch h, isTypo := c.denyTypo(d, m, users); {
+				case isTypo && c.Accepts(d.Ref(), h.Code):
+					continue
+				case isTypo && !ch.Before.denies(d.Ref(), m.Text):
+					out = append(out, h.refusal()...)
+					continue
+				}
+			}
+
 			warning := cmp.Or(c.nameWarning(d.Spec, m), v.doubt, m.personAsGroup(d.Spec, users))
 			if warning == "" && (ch.Again || changed(d.Ref())) {
 				warning = m.Typo(users)

@@ -204,6 +204,7 @@ func (c *Configuration) reviewSlips(
 		switch {
 		case wrong[nameIn{ref, s.Literal}]:
 			superseded = append(superseded, s)
+		case s.Evident: // a hazard; see evidentSlips
 		case s.Certain && added:
 			refused = append(refused, s)
 		case added || !s.Once:
@@ -220,7 +221,7 @@ func (c *Configuration) reviewSlips(
 	}
 	return slices.Concat(slipFindings(diag.FindingDenyIneffective, suspect),
 		onlyUnproven(diag.FindingDenyIneffective, superseded),
-		slipFindings(diag.FindingWiderRule, c.voidConditions(ctx, ch.Before)),
+		slipFindings(diag.FindingWiderRule, c.unprovenVoidConditions(ctx, ch.Before)),
 		slipFindings(diag.FindingWiderRule, c.openPaths(ctx, ch))), errs
 }
 
@@ -245,7 +246,9 @@ func (c *Configuration) slipsAt(ctx context.Context, ch Change) []policy.Slip {
 // slipWarnings returns warnings about the stored deny rules and forbid policies.
 func (c *Configuration) slipWarnings() []RuleWarning {
 	misspelt, wrong := c.misspeltDenies()
-	reported := func(s policy.Slip) bool { return s.Once || wrong[nameIn{refOf(s.Owner), s.Literal}] }
+	reported := func(s policy.Slip) bool {
+		return s.Once || s.Evident || wrong[nameIn{refOf(s.Owner), s.Literal}]
+	}
 	slips := slices.DeleteFunc(slices.Clone(c.slips(context.Background(), nil)), reported)
 	return append(slipTexts(slips), slipTexts(misspelt)...)
 }
@@ -256,14 +259,7 @@ func (c *Configuration) misspeltDenies() (found []policy.Slip, wrong map[nameIn]
 	wrong = map[nameIn]bool{}
 	noUsers, verdicts := spelling.NewKnown(), map[spelling.Name]error{}
 	for ref, d := range c.docs {
-		spec := d.Spec
-		if r, ok := spec.(*Route); ok {
-			spec = &Route{Deny: r.Deny}
-		} else if ref.Kind != "Policy" {
-			continue
-		}
-
-		for _, m := range mentions(spec) {
+		for _, m := range deniableMentions(d.Spec) {
 			err, known := verdicts[m.Name]
 			switch {
 			case known:

@@ -3,13 +3,32 @@ package resource
 import (
 	"context"
 	"slices"
+	"strings"
 
+	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// voidWarnings returns warnings about allow rules whose conditions have no effect.
+// voidHazards finds the allow rules whose conditions provably have no effect.
+func (c *Configuration) voidHazards() (found []Hazard) {
+	for _, s := range c.voidConditions(context.Background(), nil) {
+		if !s.Unproven {
+			found = append(found, Hazard{Code: diag.FindingConditionVoid, Resource: refOf(s.Owner),
+				Subject: strings.Join(s.Values, " "), Problem: s.Text})
+		}
+	}
+	return found
+}
+
+// voidWarnings returns warnings about allow rules whose conditions may have no effect.
 func (c *Configuration) voidWarnings() []RuleWarning {
-	return slipTexts(c.voidConditions(context.Background(), nil))
+	return slipTexts(c.unprovenVoidConditions(context.Background(), nil))
+}
+
+// unprovenVoidConditions returns the results of voidConditions that are not hazards.
+func (c *Configuration) unprovenVoidConditions(ctx context.Context, before *Configuration) []policy.Slip {
+	isProven := func(s policy.Slip) bool { return !s.Unproven }
+	return slices.DeleteFunc(slices.Clone(c.voidConditions(ctx, before)), isProven)
 }
 
 // voidConditions finds the ineffective conditions in all routes. It reuses the results of before, which may

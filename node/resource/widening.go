@@ -12,8 +12,8 @@ import (
 )
 
 // Widenings describes where c allows more than the previous configuration did, in ways that are easy to miss:
-// a route becomes public or allows accounts that anyone can create, a Policy with a forbid is deleted, or
-// requests fall through to another route. The before argument may be nil.
+// a route becomes public, a Policy with a forbid is deleted, or requests fall through to another route. The
+// before argument may be nil.
 func (c *Configuration) Widenings(before *Configuration) []string {
 	return finding.Texts(c.WideningFindings(before))
 }
@@ -31,7 +31,6 @@ func (c *Configuration) WideningFindings(before *Configuration) (warnings findin
 		if code, effect := c.becomesPublic(r, before); effect != "" {
 			warnings = append(warnings, finding.New(code, r.Ref().String()+" "+effect, diag.Route.Ref(r.Name)))
 		}
-		warnings = append(warnings, c.openProviderFindings(r, before)...)
 	}
 	for _, old := range before.Routes {
 		warnings = append(warnings, c.fallsThrough(old, before)...)

@@ -57,7 +57,7 @@ func Warnings(findings List) (harmless List) {
 //
 //nolint:lll // one line for each code
 var classifications = map[string]Classification{
-	diag.FindingOpenProvider:    {Harmless, "admits anyone who creates an account"},
+	diag.FindingOpenProvider:    {Refused, "admits anyone who creates an account"},
 	diag.FindingAnonymousLogin:  {Refused, "the node would log in to a server for callers who have no credential"},
 	diag.FindingZonePublic:      {Refused, "publishes a route although an owner has made its zone private"},
 	diag.FindingAnyBranch:       {Refused, "anyone who can push a branch or open a pull request could change the mesh"},

@@ -154,6 +154,30 @@ func (n Name) Typo(known *Known) string {
 	return fmt.Sprintf("%s: no known user has it: did you mean %s?", n, quote(match))
 }
 
+// Misspelling combines Doubt and Typo, but omits the guesses that are often wrong. It also returns the known
+// name that n seems to mean, if there is one.
+func (n Name) Misspelling(known *Known) (why, meant string) {
+	if why := n.Doubt(known); why != "" {
+		return why, cmp.Or(known.Alike(n), known.AccountOf(n))
+	}
+
+	why = n.Typo(known)
+	if why == "" {
+		return "", ""
+	}
+	meant = cmp.Or(known.sameStem(n), n.oneLetterFrom(known))
+	if n.Kind == Group && slices.Equal(longWords(n.Text), longWords(meant)) {
+		return "", "" // siblings, such as team-a and team-b
+	}
+	return why, meant
+}
+
+// longWords returns the words of a name that have more than two letters, in lowercase.
+func longWords(text string) []string {
+	words := strings.FieldsFunc(strings.ToLower(text), func(r rune) bool { return !unicode.IsLetter(r) })
+	return slices.DeleteFunc(words, func(word string) bool { return len(word) <= 2 })
+}
+
 // oneLetterFrom returns a known name that differs from n by one letter, or "" if there is none.
 func (n Name) oneLetterFrom(known *Known) (match string) {
 	text := n.folded().Text

@@ -1,4 +1,4 @@
-package zonecheck
+package resource
 
 import (
 	"cmp"
@@ -11,14 +11,14 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/text/lazy"
-	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/internal/text/spelling"
 	"github.com/iapmesh/iapmesh/policy"
 )
 
 // editableFields lists the fields that editors may set, for Route and its nested types. Only owners may set
 // any other field; TestEveryRouteFieldIsEitherEditableOrOwnerOnly gives the reasons. The map is read-only.
 var editableFields = map[reflect.Type][]string{
-	reflect.TypeFor[resource.Route](): {
+	reflect.TypeFor[Route](): {
 		"kind", "title", "description", "for", "contact", "icon", "path", "upstream_path", "allow_paths",
 		"exact_paths", "timeout", "body_timeout", "connect_timeout", "idle_timeout", "api", "health", "affinity",
 		"rate", "redirect", "answer", "cross_origin", "trusted_origins", "cors", "frame_origins",
@@ -26,10 +26,10 @@ var editableFields = map[reflect.Type][]string{
 		"name", "zone", "hosts", "upstreams", "identity_providers", "allow", "deny", "assertion",
 		"response_headers",
 	},
-	reflect.TypeFor[resource.Upstream]():  {"url", "region", "ca", "weight"},
-	reflect.TypeFor[resource.Answer]():    {"status", "text", "content_type"},
-	reflect.TypeFor[resource.CORS]():      {"origins"},
-	reflect.TypeFor[resource.Assertion](): {"groups", "claim_headers", "bare_groups"},
+	reflect.TypeFor[Upstream]():  {"url", "region", "ca", "weight"},
+	reflect.TypeFor[Answer]():    {"status", "text", "content_type"},
+	reflect.TypeFor[CORS]():      {"origins"},
+	reflect.TypeFor[Assertion](): {"groups", "claim_headers", "bare_groups"},
 	reflect.TypeFor[policy.Item](): {
 		"groups", "users", "emails", "domains", "services", "authenticated", "anyone", "methods", "paths", "ips",
 		"mfa", "hours", "until", "acr", "devices",
@@ -49,16 +49,34 @@ var (
 		`(?i)^(clear-site-data|strict-transport-security|nel|report-to|x-accel-redirect)$`)
 )
 
-// ownersOnly returns the parts of a route that only owners may set, regardless of the zone's bounds.
-func ownersOnly(c *resource.Configuration, r *resource.Route) (found violations) {
+// Violation is a reason why editors cannot write a field.
+type Violation struct{ Field, Text string }
+
+func (v Violation) String() string { return v.Field + ": " + v.Text }
+
+// MaxViolations limits the length of a list of Violations.
+const MaxViolations = 50
+
+// Violations lists the reasons why editors cannot write a route.
+type Violations []Violation
+
+// Add appends a violation, unless the list is full.
+func (v *Violations) Add(field, format string, args ...any) {
+	if len(*v) < MaxViolations {
+		*v = append(*v, Violation{field, fmt.Sprintf(format, args...)})
+	}
+}
+
+// OwnerOnly returns the parts of a route that only owners may set, regardless of its zone's bounds.
+func (c *Configuration) OwnerOnly(r *Route) (found Violations) {
 	if !strings.HasPrefix(r.Name, r.Zone+".") {
-		found.add("name", "must begin with %q for editors of Zone/%s", r.Zone+".", r.Zone)
+		found.Add("name", "must begin with %q for editors of Zone/%s", r.Zone+".", r.Zone)
 	}
 	checkFields(&found, "", reflect.ValueOf(r))
 
 	for i, u := range r.Upstreams {
 		if !plainUpstream.MatchString(u.URL) {
-			found.add(fmt.Sprintf("upstreams[%d].url", i), "editors can use only http://, https://, h2c:// and tcp://")
+			found.Add(fmt.Sprintf("upstreams[%d].url", i), "editors can use only http://, https://, h2c:// and tcp://")
 		}
 	}
 
@@ -67,28 +85,28 @@ func ownersOnly(c *resource.Configuration, r *resource.Route) (found violations)
 	for _, name := range slices.Sorted(maps.Keys(r.Assertion.ClaimHeaders)) {
 		if lower := strings.ToLower(name); !identity.BelievedHeader([]byte(lower)) ||
 			!identityHeader.MatchString(lower) {
-			found.add("assertion.claim_headers", "only owners can use %s. Editors can use the identity headers "+
+			found.Add("assertion.claim_headers", "only owners can use %s. Editors can use the identity headers "+
 				"that proxies always strip, such as X-Forwarded-User and X-Forwarded-Email", name)
 		}
 	}
 	for _, name := range slices.Sorted(maps.Keys(r.ResponseHeaders)) {
 		if crossHostHeader.MatchString(name) {
-			found.add("response_headers", "only owners can set %s, because it can affect other hosts", name)
+			found.Add("response_headers", "only owners can set %s, because it can affect other hosts", name)
 		}
 	}
 
 	// Only owners may use a temporary group in a rule, because that changes what the group's approvers are
 	// granting. Using one in a deny rule also affects sessions on other routes.
-	for _, g := range groupsOf(r) {
-		if c.IsTemporary(g.name) {
-			found.add(g.field, "only owners can use the temporary group %.80q", g.name)
+	for _, m := range mentions(r) {
+		if m.Kind == spelling.Group && c.IsTemporary(m.Text) {
+			found.Add(m.field+".groups", "only owners can use the temporary group %.80q", m.Text)
 		}
 	}
 	return found
 }
 
 // checkFields reports each field within v that is set, but not listed in editableFields.
-func checkFields(found *violations, path string, v reflect.Value) {
+func checkFields(found *Violations, path string, v reflect.Value) {
 	switch v = reflect.Indirect(v); {
 	case v.Kind() == reflect.Slice && v.Type().Elem().Kind() != reflect.String:
 		for i := range v.Len() {
@@ -106,7 +124,7 @@ func checkFields(found *violations, path string, v reflect.Value) {
 			if slices.Contains(editableFields[v.Type()], name) {
 				checkFields(found, field, v.Field(i))
 			} else if name != "" {
-				found.add(field, "only owners can set this field")
+				found.Add(field, "only owners can set this field")
 			}
 		}
 	}

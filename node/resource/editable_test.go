@@ -1,12 +1,10 @@
-package zonecheck
+package resource
 
 import (
 	"reflect"
 	"slices"
 	"strings"
 	"testing"
-
-	"github.com/iapmesh/iapmesh/node/resource"
 )
 
 // By default, only owners may set a new route field. This test makes the field's author confirm that, or
@@ -33,7 +31,7 @@ func TestEveryRouteFieldIsEitherEditableOrOwnerOnly(t *testing.T) {
 	}
 
 	// Each field is set alone, within an otherwise empty route.
-	route := reflect.ValueOf(&resource.Route{})
+	route := reflect.ValueOf(&Route{})
 	var walk func(v reflect.Value)
 	walk = func(v reflect.Value) {
 		for i := range v.NumField() {
@@ -57,10 +55,10 @@ func TestEveryRouteFieldIsEitherEditableOrOwnerOnly(t *testing.T) {
 				fill(inner.Field(0))
 			}
 
-			var found violations
+			var found Violations
 			checkFields(&found, "", route)
 			if editable != (len(found) == 0) {
-				t.Errorf("%s: editable = %t, but checkFields reports %v; want violations only for a field that is not editable",
+				t.Errorf("%s: editable = %t, but checkFields reports %v; want Violations only for a field that is not editable",
 					id, editable, found)
 			}
 			v.Field(i).SetZero()

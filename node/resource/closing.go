@@ -1,0 +1,32 @@
+package resource
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+)
+
+// closeHazards closes the stored rules that admit the wrong callers, and records their hazards. It is the last
+// step of Compile, so that proxies, previews and policy tests all make the same decisions.
+func (c *Configuration) closeHazards() {
+	open := c.openProviders()
+	for _, r := range c.Routes {
+		// The order matters: a rule that is closed to anonymous callers may still admit strangers.
+		c.closed = append(c.closed, c.closeToAnonymous(r)...)
+		c.closed = append(c.closed, c.closeToStrangers(r, open)...)
+	}
+}
+
+// ruleNames lists policy IDs for a message about the route, as in "allow[0], the permit readers".
+func (r *Route) ruleNames(ids []string) string {
+	names := make([]string, len(ids))
+	for i, id := range ids {
+		names[i] = "the Cedar permit " + id
+		if index, own := strings.CutPrefix(id, r.Name+"#"); own {
+			names[i] = fmt.Sprintf("allow[%s]", index)
+		}
+	}
+	return someOf(names)
+}
+
+func sortedSet(texts []string) []string { return slices.Compact(slices.Sorted(slices.Values(texts))) }

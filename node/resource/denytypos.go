@@ -1,0 +1,93 @@
+package resource
+
+import (
+	"cmp"
+	"context"
+	"slices"
+	"strings"
+
+	"github.com/iapmesh/iapmesh/internal/diag"
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/text/spelling"
+)
+
+const typoRemedy = "write the value as requests have it, because the rule does not deny what it is meant to"
+
+// evidentSlips finds the values in denies and forbids whose form shows that they are mistakes, such as a * in a
+// path that is compared literally.
+func (c *Configuration) evidentSlips() (found []Hazard) {
+	for _, s := range c.slips(context.Background(), nil) {
+		if s.Evident {
+			// Whether a value is evident can depend on other routes, which must remain free to change.
+			found = append(found, Hazard{Code: diag.FindingDenyTypo, Resource: refOf(s.Owner), OnlyIfEdited: true,
+				Subject: strings.Join(s.Values, " "), Problem: s.Text, Remedy: typoRemedy})
+		}
+	}
+	return found
+}
+
+// DeniesNames reports whether a deny or a Cedar policy may name a user, group, address or domain. If none does,
+// [Configuration.DenyTypos] needs no users.
+func (c *Configuration) DeniesNames() bool {
+	for _, d := range c.docs {
+		if len(deniableMentions(d.Spec)) > 0 {
+			return true
+		}
+	}
+	return false
+}
+
+// DenyTypos finds the denied names that none of the known users has, and that are evidently misspelled. Unlike
+// other hazards, they depend on who has signed in.
+func (c *Configuration) DenyTypos(known []identity.Identity) (found []Hazard) {
+	docs := c.Documents()
+	users := c.namesOfUsers(known, docs)
+	for _, d := range docs {
+		for _, m := range deniableMentions(d.Spec) {
+			if h, ok := c.denyTypo(d, m, users); ok && !c.Accepts(d.Ref(), h.Code) {
+				found = append(found, h)
+			}
+		}
+	}
+	return found
+}
+
+// denyTypo returns the hazard of a name in d, if d denies the name and the name is evidently misspelled.
+func (c *Configuration) denyTypo(d Document, m mention, users *spelling.Known) (Hazard, bool) {
+	if !m.mayDeny() || m.Kind == spelling.Group && c.IsTemporary(m.Text) {
+		return Hazard{}, false
+	}
+
+	why, meant := m.Misspelling(users)
+	why = cmp.Or(why, m.personAsGroup(d.Spec, users))
+	// A resource that denies both spellings misses nobody.
+	if why == "" || !c.denies(d.Ref(), m.Text) || meant != "" && c.denies(d.Ref(), meant) {
+		return Hazard{}, false
+	}
+	return Hazard{Code: diag.FindingDenyTypo, Resource: d.Ref(), Subject: m.Text, Problem: m.field + ": " + why,
+		Remedy: "write the name as users have it, because the rule does not deny them"}, true
+}
+
+// denies reports whether a Route's deny rules, or a Policy, keep callers with this name out. c may be nil.
+func (c *Configuration) denies(ref Ref, name string) bool {
+	if c == nil {
+		return false
+	}
+	if r, ok := c.docs[ref].Spec.(*Route); ok {
+		return slices.ContainsFunc(deniableMentions(r), func(m mention) bool { return m.Text == name })
+	}
+	return ref.Kind == "Policy" && c.Policy.Excludes(ref.Name, name)
+}
+
+func (m mention) mayDeny() bool { return m.field == "cedar" || strings.HasPrefix(m.field, "deny") }
+
+// deniableMentions returns the names in a Route's deny rules, or in a Policy.
+func deniableMentions(spec Spec) []mention {
+	switch s := spec.(type) {
+	case *Route:
+		return mentions(&Route{Deny: s.Deny})
+	case *Policy:
+		return mentions(s)
+	}
+	return nil
+}

@@ -1,0 +1,71 @@
+package policy
+
+import (
+	"slices"
+
+	"github.com/cedar-policy/cedar-go"
+
+	"github.com/iapmesh/iapmesh/internal/identity"
+)
+
+// Closing keeps some of a route's permits from admitting some callers, without changing the permits.
+type Closing struct {
+	Permits []string            // policy IDs
+	Callers func(*Request) bool // reads only Anonymous and Principal
+	Reason  string              // names the callers, as in "accounts of gitlab"
+
+	// Strangers, if not empty, limits the closing to the requests that one of these users would be allowed too.
+	// A member of a group thus keeps what the route's rules give only to that group.
+	Strangers []identity.Identity
+}
+
+// Close adds a closing to a route. It must be called before the set is shared, or used for anything other than
+// an [Exposure].
+func (s *Set) Close(route string, c Closing) {
+	rt := s.routes[route]
+	if rt.closings == nil {
+		rt.closings = map[cedar.PolicyID][]*Closing{}
+	}
+	for _, id := range c.Permits {
+		rt.closings[cedar.PolicyID(id)] = append(rt.closings[cedar.PolicyID(id)], &c)
+	}
+}
+
+// closingOf returns the closing that keeps a permit from admitting a request, or nil if there is none.
+func (s *Set) closingOf(rt *route, permit *rule, r *Request) *Closing {
+	for _, c := range rt.closings[permit.id] {
+		asked := *r // a copy, so that the requests to other routes do not escape to the heap
+		if c.Callers(&asked) && (len(c.Strangers) == 0 || s.allowsAny(rt, asked, c.Strangers)) {
+			return c
+		}
+	}
+	return nil
+}
+
+// allowsAny reports whether a request would be allowed for one of the users, had they signed in in the same way
+// as the request's caller.
+func (s *Set) allowsAny(rt *route, r Request, users []identity.Identity) bool {
+	caller := r.Principal
+	return slices.ContainsFunc(users, func(who identity.Identity) bool {
+		r.Principal = who
+		r.Principal.AuthTime, r.Principal.AMR, r.Principal.ACR = caller.AuthTime, caller.AMR, caller.ACR
+		return s.evaluate(&r, rt).Allow
+	})
+}
+
+// closedTo reports whether a permit admits none of a caller's requests.
+func (rt *route) closedTo(permit *rule, caller *Request) bool {
+	return slices.ContainsFunc(rt.closings[permit.id], func(c *Closing) bool {
+		return len(c.Strangers) == 0 && c.Callers(caller)
+	})
+}
+
+// partlyClosedTo reports whether a permit may fail to admit a caller although its conditions are true.
+func (rt *route) partlyClosedTo(caller *Request) bool {
+	for _, closings := range rt.closings {
+		if slices.ContainsFunc(closings, func(c *Closing) bool { return len(c.Strangers) > 0 && c.Callers(caller) }) {
+			return true
+		}
+	}
+	return false
+}
