@@ -22,24 +22,24 @@ const (
 )
 
 // withRemedy turns a finding into a warning that says who else has access, and suggests forbid policies that
-// remove this access. It returns "" if found is nil, or if an existing forbid already denies everyone except
-// the deliberate exceptions.
+// remove this access. The slip has no text if found is nil, or if an existing forbid already denies everyone
+// except the deliberate exceptions.
 //
 // The author's intent can only be guessed, so the warning names who would lose and who would keep access. For
 // the same reason, two kinds of warnings do not affect the exit status: warnings about a path that a wider
 // rule allows, and warnings about the spelling of a `never` invariant.
-func (c *voidCheck) withRemedy(found *voidFinding) string {
+func (c *voidCheck) withRemedy(found *voidFinding) Slip {
 	if found == nil {
-		return ""
+		return Slip{}
 	}
 	if c.steps >= maxVoidSteps {
-		return found.text + c.advice(found.wider)
+		return advised(found.text, c.advice(found.wider))
 	}
 
 	v := c.reserve()
 	if v == nil {
-		return found.text + ". The suggested forbid restricts only the callers of " + c.label(c.rule.id) +
-			", and everyone else keeps their access" + c.advice(found.wider, c.requirement(found.void))
+		return advised(found.text+". The suggested forbid restricts only the callers of "+c.label(c.rule.id)+
+			", and everyone else keeps their access", c.advice(found.wider, c.requirement(found.void)))
 	}
 
 	var forbids []*ast.Policy
@@ -59,11 +59,16 @@ func (c *voidCheck) withRemedy(found *voidFinding) string {
 
 	switch {
 	case c.steps >= maxVoidSteps:
-		return found.text + c.advice(found.wider)
+		return advised(found.text, c.advice(found.wider))
 	case len(forbids) == 0:
-		return ""
+		return Slip{}
 	}
-	return found.text + v.effect(outsiders) + c.advice(cmp.Or(wider, found.wider), forbids...)
+	return advised(found.text+v.effect(outsiders), c.advice(cmp.Or(wider, found.wider), forbids...))
+}
+
+// advised returns the slip for a problem and the result of [voidCheck.advice].
+func advised(problem, advice string) Slip {
+	return Slip{Text: problem + ". Narrow " + advice, Problem: problem, Remedy: "narrow " + advice}
 }
 
 // requirement returns a forbid that enforces the permit's ineffective safeguards (void) for the permit's own
@@ -197,10 +202,10 @@ func shortList(items []string) string {
 	return strings.Join(items, ", ")
 }
 
-// advice returns the last sentence of a warning. It contains the forbids as a Policy resource in one line of
-// YAML, or instructions if there are no forbids or they are too long.
+// advice returns the last sentence of a warning, after its verb "narrow". It contains the forbids as a Policy
+// resource in one line of YAML, or instructions if there are no forbids or they are too long.
 func (c *voidCheck) advice(wider string, forbids ...*ast.Policy) string {
-	lead := ". Narrow " + wider + ", or add a forbid, which overrides every allow: "
+	lead := wider + ", or add a forbid, which overrides every allow: "
 
 	var texts []string
 	for _, p := range forbids {

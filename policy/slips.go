@@ -22,10 +22,13 @@ type Owner struct{ Route, Policy string }
 // Slip is a likely mistake in a rule, such as a value in a deny or forbid that matches no request or looks
 // malformed.
 type Slip struct {
-	Owner   Owner
-	Text    string   // names the rule and the value, and gives the likely spelling
-	Values  []string // the affected values, in the format of [Set.Values]
-	Literal string   // the literal, if the slip is about a single value
+	Owner  Owner
+	Text   string   // names the rule and the value, and gives the likely spelling
+	Values []string // the affected values, in the format of [Set.Values]
+	// Problem and Remedy are the two parts of Text, if the slip is about a permit.
+	Problem, Remedy string
+
+	Literal string // the literal, if the slip is about a single value
 	// Certain is set if the values provably match no request to any of the rule's routes, and look like a
 	// mistake. It is false for a value that only denies something that is unavailable anyway.
 	Certain bool

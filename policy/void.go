@@ -97,9 +97,9 @@ func (c *voidCheck) route(name string) (out []Slip) {
 		c.at = c.set.cachedSite(name)
 		advisor.at, advisor.rule = c.at, c.rule
 		found := c.firstFinding()
-		if text := advisor.withRemedy(found); text != "" {
-			out = append(out, Slip{Owner: Owner{Route: name}, Text: text, Unproven: found.unproven,
-				Values: c.rule.requestClauses()})
+		if s := advisor.withRemedy(found); s.Text != "" {
+			s.Owner, s.Unproven, s.Values = Owner{Route: name}, found.unproven, c.rule.requestClauses()
+			out = append(out, s)
 		}
 		if c.steps >= maxVoidSteps {
 			return append(out, unchecked(name, tooManyCombinations))

@@ -59,6 +59,7 @@ var kindsWithoutOutage = map[string]noOutage{
 	"node_behind":         {admitsTooManyUsers, "TestStuckNodeDelaysCARotationForTwoMinutes"},
 	"restoration_refused": {admitsTooManyUsers, "TestRestoreIntoUsedEpochSuggestsNextEpoch"},
 	"unfinished":          {admitsTooManyUsers, "TestCascadeDoesNotRevokeCurrentLeader"},
+	"unsafe_rule":         {admitsTooManyUsers, "TestStoredHazardsRaiseUrgentWarnings"},
 	"user_ids":            {admitsTooManyUsers, "TestUserIDWarningLastsUntilResolved"},
 }
 

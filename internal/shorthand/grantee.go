@@ -162,8 +162,14 @@ func CheckEveryone(provider, issuer string) error {
 	if !OpenToAll(issuer) {
 		return nil
 	}
+
+	// Elsewhere, a former employee's address can stay verified.
+	instead := "groups or email addresses"
+	if strings.Contains(issuer, "accounts.google.com") {
+		instead = "domains or email addresses"
+	}
 	return fault.New(fault.Invalid, "anyone can create an account with the identity provider %s: specify "+
-		"domains, email addresses or groups", provider)
+		"%s", provider, instead)
 }
 
 // OpenToAll reports whether the provider with this issuer URL is known to let anyone create an account.
@@ -174,8 +180,9 @@ func OpenToAll(issuer string) bool {
 	}
 
 	if u.Hostname() == "login.microsoftonline.com" {
+		const personalAccounts = "9188040d-6c67-4c5b-b112-36a304b66dad" // the tenant ID of "consumers"
 		tenant, _, _ := strings.Cut(strings.TrimPrefix(u.Path, "/"), "/")
-		return slices.Contains([]string{"common", "organizations", "consumers"}, tenant)
+		return slices.Contains([]string{"common", "organizations", "consumers", personalAccounts}, tenant)
 	}
 	return slices.Contains([]string{"accounts.google.com", "github.com", "gitlab.com"}, u.Hostname())
 }

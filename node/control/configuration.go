@@ -120,6 +120,7 @@ func (c *Controller) change(
 	r := request{set: set, remove: remove, base: req.Base, exports: req.Exports, owners: req.Owners,
 		known: known, files: req.FromFiles}
 	r.proposal = changelog.Proposal{By: by, Request: req}
+	r.hiddenGroups = c.hiddenGroups(ctx, r)
 
 	run := &applyRun{controller: c, request: r}
 	perform := run.apply
@@ -153,6 +154,8 @@ type request struct {
 	known  []identity.Identity // known users, used to detect misspelled names
 	files  bool                // whether set is the complete contents of the caller's files
 	again  bool                // see resource.Change.Again
+
+	hiddenGroups []string // see resource.Change
 
 	exports, owners map[string]string  // see ApplyRequest
 	proposal        changelog.Proposal // Changes is not set
@@ -299,7 +302,7 @@ func (c *Controller) compile(
 	}
 
 	reviewFindings, err := out.config.ReviewContext(ctx, resource.Change{
-		Docs: docs, Known: r.known, Before: v.Config, Now: now, Again: r.again,
+		Docs: docs, Known: r.known, Before: v.Config, Now: now, Again: r.again, HiddenGroups: r.hiddenGroups,
 		Changed: func(ref resource.Ref) bool { return old[ref].Hash != next[ref].Hash },
 	})
 	if err != nil {

@@ -45,7 +45,7 @@ func editorsMaySee(code string) bool {
 		diag.FindingRuleProtocol, diag.FindingOmitted, diag.FindingInvalidResource, diag.FindingSignInHost,
 		diag.FindingProviderMismatch, diag.FindingUnknownRegion, diag.FindingForwardingLoop,
 		diag.FindingCertificate, diag.FindingZoneBounds, diag.FindingRevert, diag.FindingOtherRoutes,
-		diag.FindingNotice, diag.FindingHandover, diag.FindingInheritedRevert, diag.FindingOpenProvider,
+		diag.FindingNotice, diag.FindingHandover, diag.FindingInheritedRevert, diag.FindingUnsafeStored,
 		diag.FindingCertificateMissing:
 		return true
 	}

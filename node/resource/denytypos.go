@@ -11,7 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/spelling"
 )
 
-const typoRemedy = "write the value as requests have it, because the rule does not deny what it is meant to"
+const typoRemedy = "write the value as requests have it, because the rule lets them in"
 
 // evidentSlips finds the values in denies and forbids whose form shows that they are mistakes, such as a * in a
 // path that is compared literally.
@@ -38,13 +38,14 @@ func (c *Configuration) DeniesNames() bool {
 }
 
 // DenyTypos finds the denied names that none of the known users has, and that are evidently misspelled. Unlike
-// other hazards, they depend on who has signed in.
+// other hazards, they depend on who has signed in. They suggest no names, because status has more readers than
+// the list of users.
 func (c *Configuration) DenyTypos(known []identity.Identity) (found []Hazard) {
 	docs := c.Documents()
-	users := c.namesOfUsers(known, docs)
+	check := typoCheck{config: c, users: c.namesOfUsers(known, docs), discreet: true}
 	for _, d := range docs {
 		for _, m := range deniableMentions(d.Spec) {
-			if h, ok := c.denyTypo(d, m, users); ok && !c.Accepts(d.Ref(), h.Code) {
+			if h, ok := check.hazard(d, m); ok && !c.Accepts(d.Ref(), h.Code) {
 				found = append(found, h)
 			}
 		}
@@ -52,20 +53,45 @@ func (c *Configuration) DenyTypos(known []identity.Identity) (found []Hazard) {
 	return found
 }
 
-// denyTypo returns the hazard of a name in d, if d denies the name and the name is evidently misspelled.
-func (c *Configuration) denyTypo(d Document, m mention, users *spelling.Known) (Hazard, bool) {
+// typoCheck compares denied names with the names of known users.
+type typoCheck struct {
+	config   *Configuration
+	users    *spelling.Known
+	discreet bool // the texts must not reveal the users' names
+}
+
+// typoCheckFor returns the check for a change. users holds the names of ch.Known.
+func (c *Configuration) typoCheckFor(ch Change, users *spelling.Known) typoCheck {
+	if len(ch.HiddenGroups) == 0 {
+		return typoCheck{config: c, users: users}
+	}
+
+	groups := spelling.NewKnown(c.AnyCase()...)
+	for _, name := range ch.HiddenGroups {
+		groups.Add(spelling.Group, name)
+	}
+	return typoCheck{config: c, users: groups, discreet: true}
+}
+
+// hazard returns the hazard of a name in d, if d denies the name and the name is evidently misspelled.
+func (t typoCheck) hazard(d Document, m mention) (Hazard, bool) {
+	c := t.config
 	if !m.mayDeny() || m.Kind == spelling.Group && c.IsTemporary(m.Text) {
 		return Hazard{}, false
 	}
 
-	why, meant := m.Misspelling(users)
-	why = cmp.Or(why, m.personAsGroup(d.Spec, users))
+	why, meant := m.Misspelling(t.users)
+	why = cmp.Or(why, m.personAsGroup(d.Spec, t.users))
 	// A resource that denies both spellings misses nobody.
 	if why == "" || !c.denies(d.Ref(), m.Text) || meant != "" && c.denies(d.Ref(), meant) {
 		return Hazard{}, false
 	}
+
+	if t.discreet && meant != "" {
+		why = m.Name.String() + ": no known user has it, but some have a similar name"
+	}
 	return Hazard{Code: diag.FindingDenyTypo, Resource: d.Ref(), Subject: m.Text, Problem: m.field + ": " + why,
-		Remedy: "write the name as users have it, because the rule does not deny them"}, true
+		Remedy: "write the name as those users have it, because the rule lets them in"}, true
 }
 
 // denies reports whether a Route's deny rules, or a Policy, keep callers with this name out. c may be nil.

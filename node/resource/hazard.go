@@ -25,7 +25,8 @@ type Hazard struct {
 	Problem string // who gets in, as in "allow[0] admits anyone who creates an account at gitlab.com"
 	Remedy  string // the correct form, as in "allow a group instead"
 	Closed  bool   // as long as the hazard is stored, the mesh does not admit those whom Problem names
-	Stored  string // a sentence on how the mesh treats the stored hazard, if Closed does not describe it
+	// ClosedTo names the callers who are kept out, if they are only some of those whom Problem names.
+	ClosedTo string
 
 	// OnlyIfEdited is set if a change to another resource may cause the hazard, because that change is meant
 	// to close it.
@@ -106,21 +107,23 @@ func (h Hazard) refusal() finding.List {
 	return finding.About(h.Code, h.Resource, sentences(h.Problem, h.Edit()))
 }
 
-// Warning describes a stored hazard and how to resolve it, without naming the resource.
-func (h Hazard) Warning() string {
-	treatment := h.Stored
-	if h.Closed {
-		treatment = cmp.Or(treatment, "The rule is closed to these callers")
+// Closes reports whether the mesh keeps anyone out because of the stored hazard.
+func (h Hazard) Closes() bool { return h.Closed || h.ClosedTo != "" }
+
+// Effect describes a stored hazard, and how the mesh treats it.
+func (h Hazard) Effect() string {
+	if !h.Closes() {
+		return h.Problem
 	}
-	return sentences(h.Problem, treatment, h.Edit())
+	return sentences(h.Problem, "The rule is closed to "+cmp.Or(h.ClosedTo, "these callers"))
 }
+
+// Warning describes a stored hazard and how to resolve it, without naming the resource.
+func (h Hazard) Warning() string { return sentences(h.Effect(), h.Edit()) }
 
 // Edit returns the sentences that say how to correct the hazard, and how to accept it.
 func (h Hazard) Edit() string {
 	correction := "To correct this, " + h.Remedy
-	if h.Remedy == "" { // the problem's text includes it
-		correction = ""
-	}
 	if !slices.Contains(acceptable[h.Resource.Kind], h.Code) {
 		return correction
 	}
@@ -129,29 +132,20 @@ func (h Hazard) Edit() string {
 	if h.Resource.Kind == "Route" {
 		form = fmt.Sprintf("tags: {%s: %s}", acceptTag, h.Code)
 	}
-	return sentences(correction,
-		fmt.Sprintf("If it is intended, an owner can add %s to the %s", form, h.Resource.Kind))
+	acceptance := fmt.Sprintf("If it is intended, an owner can add %s to the %s", form, h.Resource.Kind)
+
+	if h.Code == diag.FindingConditionVoid { // the remedy ends with a Policy, which users copy
+		return sentences(acceptance, correction)
+	}
+	return sentences(correction, acceptance)
 }
 
-// sentences joins the texts that are not empty. A text that spans several lines ends with a suggested resource,
-// which must stay at the end so that it can be copied.
-func sentences(texts ...string) (joined string) {
-	resource := ""
-	for _, text := range texts {
-		if prose, rest, ok := strings.Cut(text, "\n"); ok {
-			text, resource = prose, "\n"+rest
-		}
-
-		switch {
-		case joined == "" || text == "":
-			joined += text
-		case strings.HasSuffix(joined, "?") || strings.HasSuffix(joined, ":"):
-			joined += " " + text
-		default:
-			joined += ". " + text
-		}
+// sentences joins two sentences. The first lacks its full stop, but may be a question.
+func sentences(first, second string) string {
+	if strings.HasSuffix(first, "?") {
+		return first + " " + second
 	}
-	return joined + resource
+	return first + ". " + second
 }
 
 // acceptTag is the tag that lists a route's accepted codes, separated by commas or spaces. Routes use a tag

@@ -14,6 +14,8 @@ import (
 // personalGoogleDomain is the domain of the addresses that Google gives to anyone who signs up.
 const personalGoogleDomain = "gmail.com"
 
+const outsideWorkspace = "accounts outside Google Workspace"
+
 // openProviders returns the identity providers at which anyone can sign up, or may be able to, by name.
 func (c *Configuration) openProviders() map[string]*IdentityProvider {
 	open := map[string]*IdentityProvider{}
@@ -72,9 +74,9 @@ func (p *IdentityProvider) strangerHazard(rules string) Hazard {
 			"connections are disabled in Auth0"}
 	case p.Product() == Google:
 		return Hazard{
-			Problem: admits + ", where anyone can create an account unless the Google app's audience is Internal",
-			Remedy:  "allow your domain instead, such as allow: [{domains: [example.com]}]",
-			Stored:  "The rule is closed to accounts outside Google Workspace"}
+			Problem:  admits + ", where anyone can create an account unless the Google app's audience is Internal",
+			Remedy:   "allow your domain instead, such as allow: [{domains: [example.com]}]",
+			ClosedTo: outsideWorkspace}
 	}
 	return Hazard{Problem: admits + ", where anyone can create an account", Remedy: group, Closed: true}
 }
@@ -87,7 +89,7 @@ func (p *IdentityProvider) strangerClosing() policy.Closing {
 	case p.isAuth0():
 		return policy.Closing{}
 	case p.Product() == Google:
-		return policy.Closing{Reason: "accounts outside Google Workspace", Callers: func(q *policy.Request) bool {
+		return policy.Closing{Reason: outsideWorkspace, Callers: func(q *policy.Request) bool {
 			return signedInHere(q) && lacksHostedDomain(&q.Principal)
 		}}
 	}

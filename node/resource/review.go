@@ -45,6 +45,10 @@ type Change struct {
 	Before  *Configuration // if nil, everything in a changed resource counts as new
 	Now     time.Time      // if zero, no rule counts as expired
 	Again   bool           // also check the spelling of names in unchanged resources
+
+	// HiddenGroups replaces Known if the writer may not see users. It lists the users' groups, against which
+	// only denied names are checked. No finding names them.
+	HiddenGroups []string
 }
 
 // ReviewChange is like Review, but rejects a value in a deny or forbid only if the change adds it.
@@ -64,6 +68,7 @@ func (c *Configuration) ReviewContext(ctx context.Context, ch Change) (finding.L
 	docs, changed, known, wrong := ch.Docs, ch.Changed, ch.Known, map[nameIn]bool{}
 	users, written := c.namesOfUsers(known, docs), spelling.NewKnown(c.AnyCase()...)
 	verdicts, groupless := map[spelling.Name]verdict{}, c.groupless()
+	typos := c.typoCheckFor(ch, users)
 	out, errs := c.reviewOperations(changed)
 	out = slices.Concat(out, findingsOf(diag.FindingProviderMismatch, c.entraACRWarnings()),
 		findingsOf(diag.FindingSSHSettings, slices.Concat(c.addressClaimWarnings(), c.reviewSSH(ch))),
@@ -112,7 +117,7 @@ func (c *Configuration) ReviewContext(ctx context.Context, ch Change) (finding.L
 			}
 
 			if changed(d.Ref()) {
-				switch h, isTypo := c.denyTypo(d, m, users); {
+				switch h, isTypo := typos.hazard(d, m); {
 				case isTypo && c.Accepts(d.Ref(), h.Code):
 					continue
 				case isTypo && !ch.Before.denies(d.Ref(), m.Text):

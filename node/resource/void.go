@@ -14,7 +14,7 @@ func (c *Configuration) voidHazards() (found []Hazard) {
 	for _, s := range c.voidConditions(context.Background(), nil) {
 		if !s.Unproven {
 			found = append(found, Hazard{Code: diag.FindingConditionVoid, Resource: refOf(s.Owner),
-				Subject: strings.Join(s.Values, " "), Problem: s.Text})
+				Subject: strings.Join(s.Values, " "), Problem: s.Problem, Remedy: s.Remedy})
 		}
 	}
 	return found

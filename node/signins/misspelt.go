@@ -8,6 +8,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
+	"github.com/iapmesh/iapmesh/node/internal/config/rulewarn"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -110,12 +111,14 @@ func (k *knownGroups) warnings(view *state.View, now time.Time) (out []*iapmeshv
 	return out
 }
 
-// misspeltWarnings returns the warnings about misspelled groups, or nil until this leader has loaded the
+// misspeltWarnings returns the warnings about misspelled names, or nil until this leader has loaded the
 // stored sign-ins.
 func (s *SignIns) misspeltWarnings() []*iapmeshv1.Warning {
 	view := s.cfg.Views.Load()
 	if _, _, err := s.leading(); err != nil || view == nil || !s.isLoaded() {
 		return nil
 	}
-	return s.names.warnings(view, s.cfg.Now())
+
+	now := s.cfg.Now()
+	return append(s.names.warnings(view, now), rulewarn.Unsafe(s.typos.in(view.Config, now, s.KnownUsers))...)
 }

@@ -116,6 +116,7 @@ func (s *SignIns) write(
 	}
 
 	s.names.note(in)
+	s.typos.outdated.Store(true)
 	if !proto.Equal(was, in.Identity) {
 		s.recordGroups(in)
 		s.groups.note(view, in, directory.HasGroups(in.Identity))

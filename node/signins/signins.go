@@ -149,6 +149,7 @@ type SignIns struct {
 	rotating [64]sync.Mutex
 	groups   groupWatch
 	names    knownGroups
+	typos    denyTypos
 	shared   sharedTokens
 	// listChecks counts the sessions validated while listing, so that tests can limit that work.
 	listChecks atomic.Uint64

@@ -81,7 +81,10 @@ const (
 	WarningKind_WARNING_KIND_AUDIT_BUCKET WarningKind = 50
 	WarningKind_WARNING_KIND_DIAL_OUT     WarningKind = 60 // a proxy behind NAT cannot connect to a running node
 	// A stored rule probably does not do what its author intended. The warning's subject is KIND/NAME.
-	WarningKind_WARNING_KIND_RULE           WarningKind = 70
+	WarningKind_WARNING_KIND_RULE WarningKind = 70
+	// A stored rule is a mistake that the mesh would refuse in a change. The warning's subject is KIND/NAME, and its
+	// code is the code of that refusal.
+	WarningKind_WARNING_KIND_UNSAFE_RULE    WarningKind = 122
 	WarningKind_WARNING_KIND_USER_IDS       WarningKind = 67 // a block or deny rule refers to a user ID that may have changed
 	WarningKind_WARNING_KIND_ROUTE          WarningKind = 71 // a route cannot be served with the current configuration and healthy nodes
 	WarningKind_WARNING_KIND_UPSTREAM_LOGIN WarningKind = 72 // the mesh cannot log in to a route's upstream server
@@ -146,6 +149,7 @@ var (
 		50:  "WARNING_KIND_AUDIT_BUCKET",
 		60:  "WARNING_KIND_DIAL_OUT",
 		70:  "WARNING_KIND_RULE",
+		122: "WARNING_KIND_UNSAFE_RULE",
 		67:  "WARNING_KIND_USER_IDS",
 		71:  "WARNING_KIND_ROUTE",
 		72:  "WARNING_KIND_UPSTREAM_LOGIN",
@@ -201,6 +205,7 @@ var (
 		"WARNING_KIND_AUDIT_BUCKET":        50,
 		"WARNING_KIND_DIAL_OUT":            60,
 		"WARNING_KIND_RULE":                70,
+		"WARNING_KIND_UNSAFE_RULE":         122,
 		"WARNING_KIND_USER_IDS":            67,
 		"WARNING_KIND_ROUTE":               71,
 		"WARNING_KIND_UPSTREAM_LOGIN":      72,
@@ -382,7 +387,7 @@ func (x *Warning) GetCausedBy() string {
 	return ""
 }
 
-// Finding is a problem with a change that the mesh nevertheless accepts.
+// Finding is a warning about a change. A finding that stops the change is returned as an error with the same code.
 type Finding struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Code          string                 `protobuf:"bytes,1,opt,name=code,proto3" json:"code,omitempty"`              // a stable identifier of the problem
@@ -496,7 +501,7 @@ const file_iapmesh_v1_warning_proto_rawDesc = "" +
 	"incomplete\x12\x12\n" +
 	"\x04text\x18\x04 \x01(\tR\x04text\x12\x1a\n" +
 	"\bunproven\x18\x05 \x01(\bR\bunproven\x12\x1a\n" +
-	"\brevision\x18\x06 \x01(\tR\brevision*\x96\f\n" +
+	"\brevision\x18\x06 \x01(\tR\brevision*\xb4\f\n" +
 	"\vWarningKind\x12\x1c\n" +
 	"\x18WARNING_KIND_UNSPECIFIED\x10\x00\x12\x1c\n" +
 	"\x18WARNING_KIND_RESTORATION\x10\x01\x12\x1d\n" +
@@ -533,7 +538,8 @@ const file_iapmesh_v1_warning_proto_rawDesc = "" +
 	"\x19WARNING_KIND_AUDIT_EXPORT\x10)\x12\x1d\n" +
 	"\x19WARNING_KIND_AUDIT_BUCKET\x102\x12\x19\n" +
 	"\x15WARNING_KIND_DIAL_OUT\x10<\x12\x15\n" +
-	"\x11WARNING_KIND_RULE\x10F\x12\x19\n" +
+	"\x11WARNING_KIND_RULE\x10F\x12\x1c\n" +
+	"\x18WARNING_KIND_UNSAFE_RULE\x10z\x12\x19\n" +
 	"\x15WARNING_KIND_USER_IDS\x10C\x12\x16\n" +
 	"\x12WARNING_KIND_ROUTE\x10G\x12\x1f\n" +
 	"\x1bWARNING_KIND_UPSTREAM_LOGIN\x10H\x12\x1a\n" +

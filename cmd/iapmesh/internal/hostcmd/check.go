@@ -39,7 +39,8 @@ directory's key providers. Run it as the node's user, with the node's environmen
 
 With --snapshot, the command decrypts the file and runs the checks of "iapmesh restore snapshot
 --new-mesh" in memory. It lists what it could not check. If your profile cannot restore the snapshot,
-the command only warns, because another owner can.
+the command only warns, because another owner can. It also lists the stored rules that this release
+closes or warns about, with the edit for each, so run it with the new program before you upgrade.
 
 Anything that a later step can supply, such as the state created by "iapmesh init" or the join.key
 file, produces only a warning. So do certificates that expire soon and files that the data directory's

@@ -19,6 +19,8 @@ type checkedSnapshot struct {
 	RestorableBy string   `json:"restorable_by,omitempty"`
 	Warnings     []string `json:"warnings,omitempty"`
 	NotChecked   []string `json:"not_checked"`
+
+	UnsafeRules []unsafeRule `json:"unsafe_rules,omitempty"`
 }
 
 func checkSnapshot(ctx context.Context, c *cli.Context, file string, providers []string) error {
@@ -34,6 +36,11 @@ func checkSnapshot(ctx context.Context, c *cli.Context, file string, providers [
 	if err := out.rehearse(c, s); err != nil {
 		return cli.Hint(fmt.Errorf("snapshot %s cannot be restored: %w", file, err),
 			"Use the release that saved the snapshot, or save a new snapshot.")
+	}
+
+	out.UnsafeRules, err = unsafeRulesIn(s)
+	if err != nil {
+		return fmt.Errorf("snapshot %s: %w", file, err)
 	}
 	out.NotChecked = append(out.NotChecked, "whether the owner was revoked after the snapshot",
 		"the new control node's settings, disk and store")
@@ -116,4 +123,5 @@ func (out *checkedSnapshot) table(t *cli.Table) {
 	for _, what := range out.NotChecked {
 		t.Row("not checked", what)
 	}
+	drawUnsafeRules(t, out.UnsafeRules)
 }

@@ -327,10 +327,7 @@ func setupLines(t *cli.Table, p *setup.Plan, created *setup.Created, out *setupR
 	}
 
 	notePlainHTTP(t, p)
-	open := p.OpenProviderWarnings()
-	blockers := slices.DeleteFunc(slices.Clone(out.Warnings), func(w string) bool { return slices.Contains(open, w) })
-	setupWarnings(t, "Users may be unable to connect", blockers)
-	setupWarnings(t, "Anyone may be able to get access", open)
+	setupWarnings(t, "Users may be unable to connect", out.Warnings)
 
 	t.Line("")
 	t.Line("Start the node:  %s", out.Start)

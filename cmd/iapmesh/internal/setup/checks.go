@@ -16,7 +16,6 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 	"golang.org/x/net/publicsuffix"
 
-	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/fetch"
 	"github.com/iapmesh/iapmesh/internal/shorthand"
@@ -29,7 +28,8 @@ const checkTimeout = 10 * time.Second
 // valid placeholder answers, and compiles the result.
 func compileWith(set func(*Plan)) (*resource.Configuration, []string, error) {
 	p := &Plan{Provider: OtherProvider, Issuer: "https://sso.example.invalid", Host: "app.example.invalid",
-		SignInHost: "auth.example.invalid", ClientID: "iapmesh", Upstream: "http://127.0.0.1", Allow: Everyone}
+		SignInHost: "auth.example.invalid", ClientID: "iapmesh", Upstream: "http://127.0.0.1",
+		Allow: "example.invalid"}
 	set(p)
 	return p.Compile()
 }
@@ -207,18 +207,19 @@ const groupsScopeRejected = "the provider did not accept the groups scope: allow
 
 func (in *Interview) checkAllow(ctx context.Context) (string, error) {
 	p := in.plan
+	access, err := p.access()
+	if err == nil && access.Everyone { // the review refuses this too, but its advice is for mesh.yaml
+		err = shorthand.CheckEveryone(p.ProviderName(), p.issuer())
+	}
+	if err != nil {
+		return "", err
+	}
+
 	_, warnings, err := compileWith(func(q *Plan) {
 		q.Provider, q.Issuer, q.Allow = p.Provider, p.Issuer, p.Allow
 	})
 	if err != nil {
 		return "", err
-	}
-
-	access, _ := p.access() // compileWith has parsed it
-	if access.Everyone {
-		if err := shorthand.CheckEveryone(p.ProviderName(), p.issuer()); err != nil {
-			return "", err
-		}
 	}
 
 	if needed := len(access.Groups) > 0; in.requestGroupsScope(ctx, needed) && needed {
@@ -257,22 +258,6 @@ func (in *Interview) requestGroupsScope(ctx context.Context, needed bool) (leftO
 
 // OpenToAll reports whether the provider is known to let anyone create an account.
 func (p *Plan) OpenToAll() bool { return shorthand.OpenToAll(p.issuer()) }
-
-// OpenProviderWarnings returns the warnings that apply would give about routes that allow any account of a
-// provider at which anyone may be able to sign up. It returns nil if the plan does not compile.
-func (p *Plan) OpenProviderWarnings() (warnings []string) {
-	config, _, err := p.Compile()
-	if err != nil {
-		return nil
-	}
-
-	for _, f := range config.WideningFindings(nil) {
-		if f.Code == diag.FindingOpenProvider {
-			warnings = append(warnings, f.Text)
-		}
-	}
-	return warnings
-}
 
 func (p *Plan) issuer() string { return cmp.Or(p.Issuer, p.preset().Issuer) }
 

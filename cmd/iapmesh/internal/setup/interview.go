@@ -112,8 +112,7 @@ func (in *Interview) questions() []question {
 	}
 }
 
-// Complete fills in the plan, and returns warnings about problems that may still keep users from signing in,
-// along with the plan's OpenProviderWarnings.
+// Complete fills in the plan, and returns warnings about problems that may still keep users from signing in.
 func (in *Interview) Complete(ctx context.Context, p *Plan) (warnings []string, err error) {
 	in.plan, in.warnings, in.listeners = p, nil, nil
 	questions := slices.DeleteFunc(append(in.questions(), in.consoleQuestions()...),
@@ -151,9 +150,6 @@ func (in *Interview) Complete(ctx context.Context, p *Plan) (warnings []string, 
 
 	if _, err := p.nodeConfig(); err != nil {
 		return nil, err
-	}
-	for _, text := range p.OpenProviderWarnings() {
-		in.warn(errors.New(text))
 	}
 
 	_, more, err := p.Compile()
