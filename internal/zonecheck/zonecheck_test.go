@@ -268,7 +268,7 @@ func TestFindingsReportOwnerChangesThatAffectZones(t *testing.T) {
 		"suspending editors": {working, strings.Replace(working, "[okta/shop]", "[]", 1), ""},
 		"narrowing":          {working, narrowed, "route/shop.web"},
 		"a later change":     {narrowed, narrowed + route("blog.a", to("http://10.4.0.2", "eu")), ""},
-		"an owner's route":   {mesh, mesh + web("allow: [{anyone: true}]"), "route/shop.web"},
+		"an owner's route":   {mesh, mesh + web(to("http://10.8.0.1", "eu")), "route/shop.web"},
 		"a lower max_routes": {strings.Replace(twoRoutes, "max_routes: 1", "max_routes: 2", 1), twoRoutes, "zone/blog"},
 		"enabling ACME":      {mesh, acme("{}"), "zone/blog zone/shop"},
 		"a zone under ACME":  {strings.ReplaceAll(acme("{}"), "blog", "news"), acme("{}"), "zone/blog"},

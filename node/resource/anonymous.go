@@ -34,7 +34,7 @@ func (c *Configuration) anonymousLogin(r *Route) (h Hazard, permits []string) {
 	permits = sortedSet(append(exposure.Permits(), r.permitsForAnyone()...)) // also those that a deny overrides
 
 	return Hazard{Code: diag.FindingAnonymousLogin, exposure: exposure,
-		Problem: fmt.Sprintf("%s lets anyone log in to the %s:// upstream, without a sign-in or any credential",
+		Problem: fmt.Sprintf("%s: anyone could log in to the %s:// upstream, without a sign-in or any credential",
 			r.ruleNames(permits), r.Gateway()),
 		Remedy: "allow groups or users instead, or write authenticated: true for everyone who can sign in"}, permits
 }
@@ -48,7 +48,7 @@ func (c *Configuration) publicInPrivateZone(r *Route) (h Hazard, permits []strin
 	}
 
 	return Hazard{Code: diag.FindingZonePublic, OnlyIfEdited: true, // an owner may make the zone private
-		Problem: fmt.Sprintf("%s admits anyone without a sign-in, although editors.public is false in Zone/%s",
+		Problem: fmt.Sprintf("%s: anyone would get in without a sign-in, although editors.public is false in Zone/%s",
 			r.ruleNames(permits), r.Zone),
 		Remedy: "allow groups or users instead, or set editors.public in the Zone"}, permits
 }

@@ -11,9 +11,14 @@ import (
 func (c *Configuration) closeHazards() {
 	open := c.openProviders()
 	for _, r := range c.Routes {
-		// The order matters: a rule that is closed to anonymous callers may still admit strangers.
-		c.closed = append(c.closed, c.closeToAnonymous(r)...)
-		c.closed = append(c.closed, c.closeToStrangers(r, open)...)
+		// The order matters: a rule that is closed to anonymous callers may still admit strangers. Closing it
+		// then causes the second hazard, which must not stop the change that closes it.
+		anonymous := c.closeToAnonymous(r)
+		strangers := c.closeToStrangers(r, open)
+		for i := range strangers {
+			strangers[i].OnlyIfEdited = len(anonymous) > 0 && anonymous[0].OnlyIfEdited
+		}
+		c.closed = append(append(c.closed, anonymous...), strangers...)
 	}
 }
 

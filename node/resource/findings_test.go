@@ -71,7 +71,7 @@ func TestFindingIsMarkedUnprovenIfRuleHasTooManyAMRValues(t *testing.T) {
 			`when { context.session.amr.containsAny([`+numbered(values, `"m%d"`)+`]) }`)
 	}
 
-	for values, want := range map[int]string{6: "wider_rule[route/app];", 7: "wider_rule[route/app] unproven;"} {
+	for values, want := range map[int]string{6: "unsafe_stored[route/app];", 7: "wider_rule[route/app] unproven;"} {
 		got := reviewStored(t, mesh+appRoute("identity_providers: [okta]")+rule("narrow", 1)+rule("wide", values))
 		if outline(got) != want {
 			t.Errorf("%d AMR values: findings = %v, want %s", values, got, want)

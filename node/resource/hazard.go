@@ -22,7 +22,7 @@ type Hazard struct {
 	// the rules, and must differ if an edit lets more callers in. It is never shown.
 	Subject string
 
-	Problem string // who gets in, as in "allow[0] admits anyone who creates an account at gitlab.com"
+	Problem string // who gets in, as in "allow[0]: anyone would get in without a sign-in"
 	Remedy  string // the correct form, as in "allow a group instead"
 	Closed  bool   // as long as the hazard is stored, the mesh does not admit those whom Problem names
 	// ClosedTo names the callers who are kept out, if they are only some of those whom Problem names.

@@ -66,19 +66,19 @@ func (c *Configuration) closeToStrangers(r *Route, open map[string]*IdentityProv
 // strangerHazard returns the texts of the hazard for rules that admit any account of the provider. Google and
 // Auth0 can restrict who signs in, which the mesh cannot see, so their stored rules are kept.
 func (p *IdentityProvider) strangerHazard(rules string) Hazard {
-	admits := fmt.Sprintf("%s admits any account of the identity provider %s", rules, p.Name)
+	admits := fmt.Sprintf("%s: any account of the identity provider %s would get in", rules, p.Name)
 	group := fmt.Sprintf("allow a group instead, such as allow: [{groups: [%s/GROUP]}]", p.Name)
 	switch {
 	case p.isAuth0():
-		return Hazard{Remedy: group, Problem: admits + ", where anyone can sign up unless sign-ups and social " +
+		return Hazard{Remedy: group, Problem: admits + ", and anyone can sign up there unless sign-ups and social " +
 			"connections are disabled in Auth0"}
 	case p.Product() == Google:
 		return Hazard{
-			Problem:  admits + ", where anyone can create an account unless the Google app's audience is Internal",
+			Problem:  admits + ", and anyone can create one unless the Google app's audience is Internal",
 			Remedy:   "allow your domain instead, such as allow: [{domains: [example.com]}]",
 			ClosedTo: outsideWorkspace}
 	}
-	return Hazard{Problem: admits + ", where anyone can create an account", Remedy: group, Closed: true}
+	return Hazard{Problem: admits + ", and anyone can create one", Remedy: group, Closed: true}
 }
 
 // strangerClosing says which of the provider's users a stored rule for any account does not admit. Callers is

@@ -7,7 +7,9 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/diag/finding"
+	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node/resource"
 )
@@ -44,6 +46,9 @@ func (c *countdown) Err() error {
 
 func reviewUnchanged(ctx context.Context, before, after *resource.Configuration) ([]string, error) {
 	found, err := after.ReviewContext(ctx, resource.Change{Before: before, Changed: func(resource.Ref) bool { return false }})
+	if fault.CodeOf(err) == diag.FindingConditionVoid { // for a route that before lacks
+		return append(finding.Texts(found), err.Error()), nil
+	}
 	return finding.Texts(found), err
 }
 

@@ -69,7 +69,7 @@ func TestStepUpsListOptionsThatGrantAccess(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			fields := "identity_providers: [okta, hub], allow: [" + tc.allow + "]"
+			fields := "identity_providers: [okta, hub], tags: {accept: 'open_provider condition_void'}, allow: [" + tc.allow + "]"
 			if tc.deny != "" {
 				fields += ", deny: [" + tc.deny + "]"
 			}

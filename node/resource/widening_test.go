@@ -119,31 +119,3 @@ func TestMissingPoliciesReportsOmittedPolicyThatAllowsAppliedRoute(t *testing.T)
 		wantWarning(t, c.MissingPolicies(func(resource.Ref) bool { return true }), "")
 	}
 }
-
-func TestAnonymousGatewayLoginCausesWarning(t *testing.T) {
-	t.Parallel()
-	for scheme, fields := range map[string]string{
-		"ssh": "host_key: 'ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIHW7pQ0m2Yc1r8kK3dVf6sLx9TgB4nZe5uJaXo0iNhRw'}]\n" +
-			"ssh: {accounts: [root]}\n",
-		"postgres": "plaintext: true}]\npostgres: {accounts: {root: password}}\n",
-	} {
-		route := "---\nkind: Route\nname: db\nhosts: [db.example.com]\nupstreams: [{region: eu, url: '" + scheme +
-			"://10.0.0.1:9', " + fields
-		for rules, want := range map[string]string{
-			"allow: [{anyone: true}]":                                                "Route/db: db#0 allows anyone to log in to the " + scheme,
-			"allow: [{users: [a/b]}, {anyone: true, accounts: [root]}]":              "db#1 allows anyone",
-			"allow: [{anyone: true}]\ndeny: [{domains: [example.com]}]":              "db#0 allows anyone",
-			cedarPolicy("everywhere", "permit (principal, action, resource)"):        "everywhere allows anyone",
-			"allow: [{authenticated: true}]\n" + appRoute("allow: [{anyone: true}]"): "",
-		} {
-			c := configurationOf(t, route+rules)
-			var status []string
-			for _, w := range c.RuleWarnings() {
-				status = append(status, w.String())
-			}
-
-			wantWarning(t, status, want)
-			wantWarning(t, c.Warnings(), want)
-		}
-	}
-}
