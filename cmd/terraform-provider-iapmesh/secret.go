@@ -31,6 +31,7 @@ type secretModel struct {
 	Routes  types.String `tfsdk:"routes"`
 	Value   types.String `tfsdk:"value_wo"`
 	Version types.Int64  `tfsdk:"value_wo_version"`
+	Force   types.Bool   `tfsdk:"force"`
 }
 
 // regionSecret identifies a secret that is restricted to a region. It returns nil if the secret is for all
@@ -73,6 +74,9 @@ func (*secret) Schema(_ context.Context, _ framework.SchemaRequest, resp *framew
 			"value_wo_version": schema.Int64Attribute{Required: true,
 				MarkdownDescription: "Increment it to set the value again. Start with 1, the value that an " +
 					"import assumes"},
+			"force": schema.BoolAttribute{Optional: true,
+				MarkdownDescription: "Replaces a stored certificate even if a host or the intermediate CA is lost. " +
+					"Remove it after that apply"},
 		},
 	}
 }
@@ -188,15 +192,15 @@ func (s *secret) set(ctx context.Context, config tfsdk.Config, to *tfsdk.State, 
 		defer s.mesh.run.lock(m.ref())()
 		s.mesh.run.claim(m.ref())
 
-		value := []byte(m.Value.ValueString())
+		value, force := []byte(m.Value.ValueString()), m.Force.ValueBool()
 		if secret := m.regionSecret(); secret != nil {
 			resp, err := iapmeshv1.NewRegionSecretServiceClient(s.mesh).SetRegionSecret(ctx,
-				&iapmeshv1.SetRegionSecretRequest{Secret: secret, Value: value})
+				&iapmeshv1.SetRegionSecretRequest{Secret: secret, Value: value, Force: force})
 			warnings = resp.GetWarnings()
 			return err
 		}
 		resp, err := iapmeshv1.NewConfigServiceClient(s.mesh).SetSecret(ctx,
-			&iapmeshv1.SetSecretRequest{Name: m.Name.ValueString(), Value: value})
+			&iapmeshv1.SetSecretRequest{Name: m.Name.ValueString(), Value: value, Force: force})
 		warnings = resp.GetWarnings()
 		return err
 	})

@@ -21,6 +21,7 @@ import (
 type Pair struct {
 	tls.Certificate
 	File   string // path of the certificate file, or the source that was passed to Parse
+	Chain  Chain
 	damage string
 }
 
@@ -76,7 +77,8 @@ func parse(certFile string, text []byte, keyFile string, readKey func() ([]byte,
 	pair, err := tls.X509KeyPair(encode(chain), key)
 	if err == nil {
 		pair.Leaf = leaf
-		return Pair{Certificate: pair, File: certFile, damage: Unreadable(text)}, nil
+		return Pair{Certificate: pair, File: certFile, Chain: parseChain(leaf, pair.Certificate[1:]),
+			damage: Unreadable(text)}, nil
 	}
 
 	for i := 1; i < len(chain); i++ {
@@ -105,13 +107,10 @@ func (p *Pair) Names() (names []string) {
 
 // Problem returns the reason why clients may reject the certificate at time now, or "" if there is none.
 func (p *Pair) Problem(now time.Time) string {
-	switch {
-	case now.After(p.Leaf.NotAfter):
-		return "it expired at " + p.Leaf.NotAfter.UTC().Format(time.RFC3339)
-	case now.Before(p.Leaf.NotBefore):
-		return "it is not valid before " + p.Leaf.NotBefore.UTC().Format(time.RFC3339)
+	if why := validityProblem(p.Leaf, now); why != "" {
+		return "it " + why
 	}
-	return p.damage
+	return cmp.Or(p.damage, p.Chain.SignerProblem(now))
 }
 
 const pemBegin = "-----BEGIN CERTIFICATE-----"

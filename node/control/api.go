@@ -115,12 +115,11 @@ func (s *configServer) DeleteResource(
 func (s *configServer) SetSecret(
 	ctx context.Context, req *iapmeshv1.SetSecretRequest,
 ) (*iapmeshv1.SetSecretResponse, error) {
-	before := s.Source.Load()
-	at, err := s.Secrets.SetSecret(ctx, txn.Caller(ctx), req.Name, req.Value)
+	secret := secrets.Name{Group: keyring.GroupProxies, Name: req.Name}
+	at, findings, err := s.setSecret(ctx, secrets.Value{Secret: secret, Bytes: req.Value, Force: req.Force})
 	if err != nil {
 		return nil, err
 	}
-	findings := s.warningsOfSet(before, secrets.Name{Group: keyring.GroupProxies, Name: req.Name})
 	return &iapmeshv1.SetSecretResponse{Rollout: s.Rollout(at),
 		Warnings: finding.Texts(findings), Findings: findings}, nil
 }

@@ -17,6 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control"
+	"github.com/iapmesh/iapmesh/node/control/secrets"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -56,6 +57,8 @@ func TestInvalidCertificateIsRejectedByApplyAndSetSecret(t *testing.T) {
 	valid := func(age, left time.Duration) string {
 		return certtest.Server("apps", age, left, "app.test").WithKey()
 	}
+	issued := certtest.New("CA", time.Hour, time.Hour).Issue(good.Certificate)
+	previousCA := certtest.New("Previous CA", time.Hour, time.Hour)
 	console := consoleAt("console.admin.test")
 
 	for name, c := range map[string]struct{ value, says string }{
@@ -67,6 +70,7 @@ func TestInvalidCertificateIsRejectedByApplyAndSetSecret(t *testing.T) {
 		"wrong order":      {other.PEM + good.WithKey(), "the order is wrong"},
 		"malformed chain":  {good.WithKey() + block("CERTIFICATE"), "certificate 2 in secret apps"},
 		"truncated chain":  {good.WithKey() + other.PEM[:200], "incomplete or damaged"},
+		"wrong chain":      {issued.WithKey() + previousCA.PEM, "no certificate in its chain signed it"},
 		"expired":          {valid(2*certtest.Day, -certtest.Day), "it expired at"},
 		"not yet valid":    {valid(-certtest.Day, 2*certtest.Day), "not valid before"},
 		"no names":         {serverCertificate().WithKey(), "no subjectAltName"},
@@ -89,6 +93,39 @@ func TestInvalidCertificateIsRejectedByApplyAndSetSecret(t *testing.T) {
 		}
 		if text := fmt.Sprint(err); strings.Contains(text, "hunter2") || strings.Contains(text, "-----") {
 			t.Errorf("%s: the error contains the value: %s", name, text)
+		}
+	}
+}
+
+func TestRenewalThatLosesHostOrIntermediateNeedsForce(t *testing.T) {
+	t.Parallel()
+	w := startRegions(t)
+	w.proxyIn("eu-west", "eu-1")
+	ca := certtest.New("Root", time.Hour, time.Hour).Issue(certtest.New("CA", time.Hour, time.Hour).Certificate)
+	leaf := ca.Issue(serverCertificate("auth.test").Certificate)
+	stored := func() *keyring.Secret {
+		return w.view().Keyring.Secrets[keyring.GroupProxies+"/"+keyring.UserSecret("apps")]
+	}
+	must.Get(w.applySettings(appsCertificate))
+
+	for says, value := range map[string]string{
+		"does not cover auth.test":                serverCertificate("other.test").WithKey(),
+		`lacks the certificate of its CA "CN=CA"`: leaf.WithKey(),
+	} {
+		must.Do(t, w.setSecret("apps", []byte(leaf.WithKey()+ca.PEM)))
+		before := stored()
+
+		wantKind(t, "for all regions", w.setSecret("apps", []byte(value)), fault.Invalid, says)
+		wantKind(t, "for one region", errOf2(w.set("apps", "eu-west", value)), fault.Invalid, says)
+		if stored() != before {
+			t.Errorf("%s: the refused value was stored", says)
+		}
+
+		forced := secrets.Value{Secret: secrets.Name{Group: keyring.GroupProxies, Name: "apps"},
+			Bytes: []byte(value), Force: true}
+		must.Get(w.Secrets.SetValue(t.Context(), "admin/ana", forced))
+		if stored() == before {
+			t.Errorf("%s: the forced value was not stored", says)
 		}
 	}
 }

@@ -18,7 +18,6 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/secrets"
 	"github.com/iapmesh/iapmesh/node/control/txn"
-	"github.com/iapmesh/iapmesh/node/internal/config/coverage"
 	"github.com/iapmesh/iapmesh/node/internal/config/storedcert"
 	"github.com/iapmesh/iapmesh/node/internal/leader/receipt"
 	"github.com/iapmesh/iapmesh/node/internal/leader/webhook"
@@ -40,12 +39,10 @@ func (s *regionSecretServer) SetRegionSecret(
 	if err != nil {
 		return nil, err
 	}
-	before := s.Source.Load()
-	at, err := s.Secrets.SetSecretOf(ctx, txn.Caller(ctx), secret, req.Value)
+	at, findings, err := s.setSecret(ctx, secrets.Value{Secret: secret, Bytes: req.Value, Force: req.Force})
 	if err != nil {
 		return nil, err
 	}
-	findings := s.warningsOfSet(before, secret)
 	return &iapmeshv1.SetRegionSecretResponse{Rollout: s.Rollout(at),
 		Warnings: finding.Texts(findings), Findings: findings}, nil
 }
@@ -65,6 +62,16 @@ func (s *regionSecretServer) DeleteRegionSecret(
 	return &iapmeshv1.DeleteRegionSecretResponse{Rollout: s.Rollout(at)}, nil
 }
 
+// setSecret stores a secret for the caller, and returns warnings about it.
+func (c *Controller) setSecret(ctx context.Context, v secrets.Value) (store.Revision, finding.List, error) {
+	before := c.Source.Load()
+	at, err := c.Secrets.SetValue(ctx, txn.Caller(ctx), v)
+	if err != nil {
+		return at, nil, err
+	}
+	return at, c.warningsOfSet(before, v.Secret), nil
+}
+
 // warningsOfSet returns warnings for an administrator who has just set a secret.
 func (c *Controller) warningsOfSet(before *state.View, secret secrets.Name) (out finding.List) {
 	v := c.Source.Load()
@@ -76,9 +83,8 @@ func (c *Controller) warningsOfSet(before *state.View, secret secrets.Name) (out
 	}
 	slices.SortFunc(out, byText)
 
-	if slices.Contains(storedcert.Named(v.Config.Settings), secret.Name) {
-		out = append(out, c.uncoveredHosts(v.Config, before.Keyring, s)...)
-	} else if isAlsoShared(feature.Union(copiesOf(s)[secret.Name], []string{secret.Group})) {
+	isCertificate := slices.Contains(storedcert.Named(v.Config.Settings), secret.Name)
+	if !isCertificate && isAlsoShared(feature.Union(copiesOf(s)[secret.Name], []string{secret.Group})) {
 		out = append(out, finding.New(diag.FindingSecretShared, alsoShared(secret.Name), object))
 	}
 	out = append(out, storedcert.ReviewWrite(before.Keyring, v, c.Secrets.Member, secret.Group, secret.Name)...)
@@ -261,7 +267,7 @@ func (c *Controller) deleteSecret(
 			}
 		}
 
-		if err := c.checkCertificateInUse(t.View, secret); err != nil {
+		if err := c.checkCertificateInUse(t, secret); err != nil {
 			return err
 		}
 
@@ -274,30 +280,13 @@ func (c *Controller) deleteSecret(
 
 // checkCertificateInUse returns Conflict if a proxy would have no certificate for a host without this copy of
 // a secret.
-func (c *Controller) checkCertificateInUse(v *state.View, secret secrets.Name) error {
-	if !slices.Contains(storedcert.Named(v.Config.Settings), secret.Name) {
-		return nil
-	}
-
-	rest := v.Keyring.Contents
-	rest.Secrets = maps.Clone(rest.Secrets)
-	delete(rest.Secrets, secret.Group+"/"+keyring.UserSecret(secret.Name))
-
-	lost := c.uncoveredHosts(v.Config, v.Keyring, keyring.NewSnapshot(v.Revision, rest))
+func (c *Controller) checkCertificateInUse(t *txn.Tx, secret secrets.Name) error {
+	lost := c.Secrets.LostHosts(t, secret, nil)
 	if len(lost) == 0 {
 		return nil
 	}
-	err := fault.New(fault.Conflict, "secret %s: proxies have no other certificate for %s: store one for their "+
-		"region first", secret, phrase.Some(diag.Host.Names(lost[0].Objects), 3))
-	return fault.WithCode(err, diag.ErrorInUse, diag.Secret.Ref(secret.Name))
-}
 
-// uncoveredHosts returns the findings about hosts that lose their certificate when the secrets change.
-func (c *Controller) uncoveredHosts(
-	config *resource.Configuration, before, after *keyring.Snapshot,
-) finding.List {
-	change := coverage.Change{Before: config, After: config, Files: c.Reports.CertificateFiles,
-		Stored:       coverage.Stored{Keyring: after, Secrets: c.Secrets.Member},
-		StoredBefore: &coverage.Stored{Keyring: before, Secrets: c.Secrets.Member}}
-	return change.Findings()
+	err := fault.New(fault.Conflict, "secret %s: proxies have no other certificate for %s: store one for their "+
+		"region first", secret, phrase.Some(lost, 3))
+	return fault.WithCode(err, diag.ErrorInUse, diag.Secret.Ref(secret.Name))
 }

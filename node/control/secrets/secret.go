@@ -13,7 +13,6 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/control/txn"
-	"github.com/iapmesh/iapmesh/node/internal/config/storedcert"
 	"github.com/iapmesh/iapmesh/node/internal/leader/receipt"
 	"github.com/iapmesh/iapmesh/node/saml"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -133,13 +132,19 @@ type plainSecret struct {
 func (s *Service) SetSecret(
 	ctx context.Context, by, name string, value []byte,
 ) (revision.Revision, error) {
-	return s.SetSecretOf(ctx, by, Name{keyring.GroupProxies, name}, value)
+	return s.SetValue(ctx, by, Value{Secret: Name{keyring.GroupProxies, name}, Bytes: value})
 }
 
-// SetSecretOf is like SetSecret, but stores the value for the members of secret.Group.
-func (s *Service) SetSecretOf(
-	ctx context.Context, by string, secret Name, value []byte,
-) (revision.Revision, error) {
+// Value is a new value for one copy of a secret.
+type Value struct {
+	Secret Name
+	Bytes  []byte
+	Force  bool // replace a stored certificate even if hosts or its intermediate CA are lost
+}
+
+// SetValue is like SetSecret, but stores the value for the members of v.Secret.Group.
+func (s *Service) SetValue(ctx context.Context, by string, v Value) (revision.Revision, error) {
+	secret, value := v.Secret, v.Bytes
 	name := secret.Name
 	if err := names.Valid("secret", name); err != nil {
 		return revision.Revision{}, err
@@ -166,8 +171,7 @@ func (s *Service) SetSecretOf(
 
 	return s.store(ctx, "set secret "+name, plainSecret{secret.Group, keyring.UserSecret(name), value},
 		func(t *txn.Tx, stored *keyring.Secret) error {
-			replacement := storedcert.Copy{Name: name, Secret: stored}
-			if err := replacement.CheckValue(t.View, value, t.Now); err != nil {
+			if err := s.checkCertificate(t, v, stored); err != nil {
 				return err
 			}
 

@@ -3433,7 +3433,8 @@ func (x *DeleteResourceResponse) GetFindings() []*Finding {
 type SetSecretRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	Value         []byte                 `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"` // at most 64 KiB; cannot be read back
+	Value         []byte                 `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`  // at most 64 KiB; cannot be read back
+	Force         bool                   `protobuf:"varint,3,opt,name=force,proto3" json:"force,omitempty"` // replace a stored certificate even if a host or the intermediate CA is lost
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3480,6 +3481,13 @@ func (x *SetSecretRequest) GetValue() []byte {
 		return x.Value
 	}
 	return nil
+}
+
+func (x *SetSecretRequest) GetForce() bool {
+	if x != nil {
+		return x.Force
+	}
+	return false
 }
 
 type SetSecretResponse struct {
@@ -3633,7 +3641,8 @@ func (x *DeleteSecretResponse) GetRollout() *Rollout {
 type SetRegionSecretRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Secret        *RegionSecret          `protobuf:"bytes,1,opt,name=secret,proto3" json:"secret,omitempty"`
-	Value         []byte                 `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"` // at most 64 KiB; cannot be read back
+	Value         []byte                 `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`  // at most 64 KiB; cannot be read back
+	Force         bool                   `protobuf:"varint,3,opt,name=force,proto3" json:"force,omitempty"` // replace a stored certificate even if a host or the intermediate CA is lost
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3680,6 +3689,13 @@ func (x *SetRegionSecretRequest) GetValue() []byte {
 		return x.Value
 	}
 	return nil
+}
+
+func (x *SetRegionSecretRequest) GetForce() bool {
+	if x != nil {
+		return x.Force
+	}
+	return false
 }
 
 type SetRegionSecretResponse struct {
@@ -5026,10 +5042,11 @@ const file_iapmesh_v1_api_proto_rawDesc = "" +
 	"\arollout\x18\x01 \x01(\v2\x13.iapmesh.v1.RolloutR\arollout\x12\x1a\n" +
 	"\bwarnings\x18\x02 \x03(\tR\bwarnings\x12\x12\n" +
 	"\x04kept\x18\x03 \x01(\bR\x04kept\x12/\n" +
-	"\bfindings\x18\x04 \x03(\v2\x13.iapmesh.v1.FindingR\bfindings\"<\n" +
+	"\bfindings\x18\x04 \x03(\v2\x13.iapmesh.v1.FindingR\bfindings\"R\n" +
 	"\x10SetSecretRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\fR\x05value\"\x8f\x01\n" +
+	"\x05value\x18\x02 \x01(\fR\x05value\x12\x14\n" +
+	"\x05force\x18\x03 \x01(\bR\x05force\"\x8f\x01\n" +
 	"\x11SetSecretResponse\x12-\n" +
 	"\arollout\x18\x01 \x01(\v2\x13.iapmesh.v1.RolloutR\arollout\x12\x1a\n" +
 	"\bwarnings\x18\x02 \x03(\tR\bwarnings\x12/\n" +
@@ -5037,10 +5054,11 @@ const file_iapmesh_v1_api_proto_rawDesc = "" +
 	"\x13DeleteSecretRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\"E\n" +
 	"\x14DeleteSecretResponse\x12-\n" +
-	"\arollout\x18\x01 \x01(\v2\x13.iapmesh.v1.RolloutR\arollout\"`\n" +
+	"\arollout\x18\x01 \x01(\v2\x13.iapmesh.v1.RolloutR\arollout\"v\n" +
 	"\x16SetRegionSecretRequest\x120\n" +
 	"\x06secret\x18\x01 \x01(\v2\x18.iapmesh.v1.RegionSecretR\x06secret\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\fR\x05value\"\x95\x01\n" +
+	"\x05value\x18\x02 \x01(\fR\x05value\x12\x14\n" +
+	"\x05force\x18\x03 \x01(\bR\x05force\"\x95\x01\n" +
 	"\x17SetRegionSecretResponse\x12-\n" +
 	"\arollout\x18\x01 \x01(\v2\x13.iapmesh.v1.RolloutR\arollout\x12\x1a\n" +
 	"\bwarnings\x18\x02 \x03(\tR\bwarnings\x12/\n" +

@@ -23,7 +23,7 @@ func SecretCommands(c *cli.Context) []*cobra.Command {
 
 func newSecretSetCommand(c *cli.Context) *cobra.Command {
 	var file string
-	var binary bool
+	var binary, force bool
 	var where *regionFlags
 	cmd := c.AddChangeFlags(&cobra.Command{
 		Use: "set secret NAME --file FILE", Short: "Create or update a secret",
@@ -35,7 +35,10 @@ and any file read with --binary, is stored byte for byte.
 
 By default, every proxy can decrypt the secret. Use --region to restrict it to one region's proxies
 and the control nodes. This is recommended for an application's secret_headers and client_certificate,
-and required for databases. If the proxies have a route selector, also specify --routes.`,
+and required for databases. If the proxies have a route selector, also specify --routes.
+
+If Settings lists the secret in certificates, the command refuses a certificate that browsers would
+reject, and a replacement that leaves a host without a certificate.`,
 		Example: "  iapmesh set secret okta-client --file okta-client.txt\n  vault kv get -field=secret okta | " +
 			"iapmesh set secret okta-client --file -\n" +
 			"  iapmesh set secret orders-token --region eu-west --file token.txt",
@@ -67,17 +70,19 @@ and required for databases. If the proxies have a route selector, also specify -
 
 			if secret != nil {
 				return needsNewLeader(cli.Change(cmd.Context(), c, iapmeshv1.RegionSecretServiceClient.SetRegionSecret,
-					&iapmeshv1.SetRegionSecretRequest{Secret: secret, Value: value},
+					&iapmeshv1.SetRegionSecretRequest{Secret: secret, Value: value, Force: force},
 					func(t *cli.Table, resp *iapmeshv1.SetRegionSecretResponse) { done(t, resp.Warnings) }))
 			}
 			return cli.Change(cmd.Context(), c, iapmeshv1.ConfigServiceClient.SetSecret,
-				&iapmeshv1.SetSecretRequest{Name: args[0], Value: value},
+				&iapmeshv1.SetSecretRequest{Name: args[0], Value: value, Force: force},
 				func(t *cli.Table, resp *iapmeshv1.SetSecretResponse) { done(t, resp.Warnings) })
 		},
 	}, nil)
 
 	cmd.Flags().StringVar(&file, "file", "", "read the secret from `FILE`; - for standard input")
 	cmd.Flags().BoolVar(&binary, "binary", false, "store the file's exact bytes")
+	cmd.Flags().BoolVar(&force, "force", false,
+		"replace a certificate even if a host or the intermediate CA is lost")
 	where = newRegionFlags(cmd)
 	return cmd
 }

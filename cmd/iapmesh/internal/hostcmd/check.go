@@ -150,23 +150,32 @@ func runPreflight(c *cli.Context, file string, config *node.Config) (errs []erro
 	if config.Validate() != nil {
 		return errs, pending
 	}
-	warnOfCertificates(c, config)
+	errs = append(errs, checkCertificates(c, config)...)
 	noteAddedRole(c, config)
 	return append(errs, fault.List(config.Check())...), pending
 }
 
-// warnOfCertificates warns about expired certificates. They are not errors, because the node starts with
-// them, and the systemd unit runs this command before starting the node.
-func warnOfCertificates(c *cli.Context, config *node.Config) {
-	for _, f := range config.TLS.Certificates {
+// checkCertificates returns an error for each certificate of a new node whose chain does not belong to it. For
+// an existing node, and for an expired certificate, it only warns: the systemd unit runs this command first, and
+// a node that does not start would take its other hosts down too.
+func checkCertificates(c *cli.Context, config *node.Config) (errs []error) {
+	_, err := identity.ReadPublic(config.DataDir)
+	isNew, now := fault.Is(err, fault.NotFound), time.Now()
+
+	for i, f := range config.TLS.Certificates {
 		pair, err := keypair.Load(f.CertFile, f.KeyFile)
 		if err != nil {
 			continue // Preflight reports this if the node needs the certificate
 		}
-		if why := pair.Problem(time.Now()); why != "" {
+
+		if why := pair.Chain.SignerProblem(now); why != "" && isNew {
+			errs = append(errs, diag.FieldError(fmt.Sprintf("tls.certificates[%d]", i),
+				": browsers would refuse certificate %s: %s", f.CertFile, why))
+		} else if why := pair.Problem(now); why != "" {
 			c.Note("warning: browsers may refuse certificate %s: %s", f.CertFile, why)
 		}
 	}
+	return errs
 }
 
 func noteAddedRole(c *cli.Context, config *node.Config) {

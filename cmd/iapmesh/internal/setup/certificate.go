@@ -3,7 +3,6 @@ package setup
 import (
 	"cmp"
 	"context"
-	"crypto/tls"
 	"crypto/x509"
 	"encoding/pem"
 	"fmt"
@@ -42,16 +41,17 @@ func (in *Interview) checkCertificate(ctx context.Context) (string, error) {
 // checkChain checks the validity period and the issuer of the plan's certificate, and returns its expiry
 // date.
 func (in *Interview) checkChain(chain []*x509.Certificate) (until string, _ error) {
-	until, err := checkDates(in.plan.CertFile, chain[0])
+	until, err := checkValidity(in.plan.CertFile, chain)
 	if err == nil {
 		in.checkTrust(in.plan.CertFile, chain)
 	}
 	return until, err
 }
 
-func checkDates(file string, leaf *x509.Certificate) (until string, _ error) {
-	pair := keypair.Pair{Certificate: tls.Certificate{Leaf: leaf}}
-	if why := pair.Problem(time.Now()); why != "" {
+// checkValidity refuses a certificate that is not valid now, or whose chain does not belong to it.
+func checkValidity(file string, chain []*x509.Certificate) (until string, _ error) {
+	leaf := chain[0]
+	if why := keypair.NewChain(leaf, chain[1:]).Problem(time.Now()); why != "" {
 		return "", refusedError{fmt.Errorf("browsers will refuse %s: %s", file, why)}
 	}
 	return leaf.NotAfter.UTC().Format(time.DateOnly), nil

@@ -77,7 +77,7 @@ func (in *Interview) checkConsoleCertificate(context.Context) (string, error) {
 		return "", refusedError{fmt.Errorf("browsers will refuse %s: %w", c.CertFile, err)}
 	}
 
-	until, err := checkDates(c.CertFile, leaf)
+	until, err := checkValidity(c.CertFile, chain)
 	if err == nil && !bytes.Equal(leaf.RawIssuer, leaf.RawSubject) { // a self-signed certificate has no chain
 		in.checkTrust(c.CertFile, chain)
 	}

@@ -1,11 +1,12 @@
 // Package coverage predicts, on a control node, which hosts a proxy would serve without a TLS certificate. It
-// compares names only, and leaves expiry and the choice among certificates to the proxies.
+// compares names, and leaves the choice among certificates to the proxies.
 package coverage
 
 import (
 	"slices"
 	"strings"
 
+	"github.com/iapmesh/iapmesh/internal/keypair"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/internal/config/storedcert"
 	"github.com/iapmesh/iapmesh/node/resource"
@@ -88,7 +89,8 @@ type Stored struct {
 	Keyring *keyring.Snapshot
 	Secrets storedcert.Opener
 
-	names map[storedcert.Copy][]string
+	ignore func(storedcert.Copy, *keypair.Pair) bool // optional; selects certificates that cover nothing
+	names  map[storedcert.Copy][]string
 }
 
 // Names returns the names of the certificates in Settings.certificates that a proxy with the given region and
@@ -108,7 +110,8 @@ func (s *Stored) read(stored storedcert.Copy) []string {
 
 	// A secret that is unusable here is unusable on the proxies too, so it covers nothing.
 	var names []string
-	if pair, err := stored.Open(s.Keyring, s.Secrets); err == nil {
+	pair, err := stored.Open(s.Keyring, s.Secrets)
+	if err == nil && (s.ignore == nil || !s.ignore(stored, &pair)) {
 		names = pair.Names()
 	}
 

@@ -1,7 +1,6 @@
 package coverage
 
 import (
-	"cmp"
 	"fmt"
 	"maps"
 	"slices"
@@ -20,11 +19,10 @@ const (
 	maxNamed    = 5  // hosts or nodes that one finding names
 )
 
-// Change is a change to the configuration, or to the value of a stored certificate.
+// Change is a change to the configuration.
 type Change struct {
 	Before, After *resource.Configuration
 	Stored        Stored
-	StoredBefore  *Stored // nil if no secret changes
 	// Files returns the certificate files that a node has reported, or nil if they are unknown.
 	Files func(nodeID string) *iapmeshv1.CertificateFiles
 }
@@ -40,7 +38,7 @@ type proxies struct {
 type gap struct{ hosts, nodes map[string]bool }
 
 // Findings warns about each host that the change leaves without a certificate, because the host is new or its
-// certificate is removed or replaced. It is silent about any proxy whose certificates are not fully known.
+// certificate is removed. It is silent about any proxy whose certificates are not fully known.
 func (c *Change) Findings() (out finding.List) {
 	if c.After.Settings == nil {
 		return nil
@@ -63,7 +61,7 @@ func (c *Change) gaps() map[resource.Ref]gap {
 	awaited := c.Stored.awaited(c.After.Settings)
 
 	gaps := map[resource.Ref]gap{}
-	for _, p := range c.proxies() {
+	for _, p := range groupProxies(c.Stored.Keyring, c.Files) {
 		after := p.uncovered(c.After, &c.Stored)
 		if len(after) == 0 {
 			continue
@@ -73,7 +71,7 @@ func (c *Change) gaps() map[resource.Ref]gap {
 		for _, host := range Hosts(c.Before, p.selector) {
 			wasCovered[host.Name] = true
 		}
-		for _, host := range p.uncovered(c.Before, cmp.Or(c.StoredBefore, &c.Stored)) {
+		for _, host := range p.uncovered(c.Before, &c.Stored) {
 			wasCovered[host.Name] = false // the mesh's status already warns about it
 		}
 
@@ -95,11 +93,14 @@ func (c *Change) gaps() map[resource.Ref]gap {
 	return gaps
 }
 
-// proxies groups the proxies that users connect to, so that a large mesh needs only a few comparisons.
-func (c *Change) proxies() map[[3]string]*proxies {
+// groupProxies groups the proxies that users connect to and whose files are known, so that a large mesh needs
+// only a few comparisons.
+func groupProxies(
+	keys *keyring.Snapshot, filesOf func(nodeID string) *iapmeshv1.CertificateFiles,
+) map[[3]string]*proxies {
 	groups := map[[3]string]*proxies{}
-	for _, n := range c.Stored.Keyring.TrustedNodes() {
-		files := c.Files(n.ID)
+	for _, n := range keys.TrustedNodes() {
+		files := filesOf(n.ID)
 		if !n.HasRole(keyring.RoleProxy) || n.Private || files == nil || files.Incomplete {
 			continue
 		}
@@ -115,9 +116,24 @@ func (c *Change) proxies() map[[3]string]*proxies {
 
 // uncovered returns the hosts for which the proxies have no certificate under a configuration.
 func (p *proxies) uncovered(config *resource.Configuration, stored *Stored) []Host {
+	extentOf := p.coverage(config, stored)
+	return slices.DeleteFunc(Hosts(config, p.selector), func(h Host) bool { return extentOf(h.Name) > notCovered })
+}
+
+// extent says how much of a host the certificates cover.
+type extent int
+
+const (
+	notCovered    extent = iota
+	partlyCovered        // a wildcard host, some of whose subdomains have certificates
+	fullyCovered
+)
+
+// coverage returns a function that tells how well the proxies' certificates cover a host.
+func (p *proxies) coverage(config *resource.Configuration, stored *Stored) func(host string) extent {
 	// With trusted proxies, users may see a load balancer's certificates instead.
 	if config.Settings != nil && len(config.Settings.TrustedProxies) > 0 {
-		return nil
+		return func(string) extent { return fullyCovered }
 	}
 
 	names := Names{}
@@ -135,8 +151,15 @@ func (p *proxies) uncovered(config *resource.Configuration, stored *Stored) []Ho
 		}
 	}
 
-	return slices.DeleteFunc(Hosts(config, p.selector),
-		func(h Host) bool { return names.Covers(h.Name) || partly[h.Name] })
+	return func(host string) extent {
+		switch {
+		case names.Covers(host):
+			return fullyCovered
+		case partly[host]:
+			return partlyCovered
+		}
+		return notCovered
+	}
 }
 
 func (c *Change) describe(ref resource.Ref, g gap) *iapmeshv1.Finding {
@@ -149,11 +172,6 @@ func (c *Change) describe(ref resource.Ref, g gap) *iapmeshv1.Finding {
 	text := fmt.Sprintf("%s: no certificate covers %s on %s, so browsers will refuse to connect: store one "+
 		"with \"cat fullchain.pem privkey.pem | iapmesh set secret NAME --file -\" and add {secret: NAME} to "+
 		"certificates in Settings, or %s", ref, phrase.Some(hosts, maxNamed), phrase.Some(nodes, maxNamed), acme)
-	if c.StoredBefore != nil {
-		text = fmt.Sprintf("%s: no certificate covers %s on %s anymore, so browsers now refuse to connect: store "+
-			"the previous certificate again, and give a certificate for other hosts its own secret", ref,
-			phrase.Some(hosts, maxNamed), phrase.Some(nodes, maxNamed))
-	}
 
 	objects := []string{finding.Object(ref.String())}
 	for _, host := range hosts {

@@ -73,11 +73,14 @@ func TestDryRunWarnsAboutHostWithoutCertificate(t *testing.T) {
 	}
 
 	other := certtest.Server("other", time.Hour, time.Hour, "other.localhost")
-	replaced := must.Get(profile.Unary(t.Context(), client, iapmeshv1.ConfigServiceClient.SetSecret,
-		&iapmeshv1.SetSecretRequest{Name: "wiki", Value: []byte(other.WithKey())}))
-	if !strings.Contains(strings.Join(replaced.Warnings, "\n"), want+" anymore") {
-		t.Errorf("certificate replaced by another host's: warnings = %q, want %q", replaced.Warnings, want)
+	replacement := &iapmeshv1.SetSecretRequest{Name: "wiki", Value: []byte(other.WithKey())}
+	_, err = profile.Unary(t.Context(), client, iapmeshv1.ConfigServiceClient.SetSecret, replacement)
+	if err == nil || !strings.Contains(err.Error(), "does not cover wiki.localhost") {
+		t.Errorf("certificate replaced by another host's: error = %v, want a refusal", err)
 	}
+
+	replacement.Force = true
+	must.Get(profile.Unary(t.Context(), client, iapmeshv1.ConfigServiceClient.SetSecret, replacement))
 
 	if status := m.Status().String(); strings.Contains(status, "certificate_files") {
 		t.Errorf("the status includes the names in the certificate files: %s", status)

@@ -130,7 +130,7 @@ func checkContents(pair *keypair.Pair) error {
 	return nil
 }
 
-// checkValidity refuses a certificate that has expired, is not valid yet, or has a damaged chain.
+// checkValidity refuses a certificate that has expired, is not valid yet, or has a damaged or wrong chain.
 func checkValidity(pair *keypair.Pair, now time.Time) error {
 	if why := pair.Problem(now); why != "" {
 		return fmt.Errorf("browsers would refuse the certificate in %s: %s", pair.File, why)

@@ -56,10 +56,28 @@ func ReviewWrite(before *keyring.Snapshot, v *state.View, o Opener, group, name 
 	return out
 }
 
+// DropsIntermediate reports whether a new value of the copy has no chain, although the value that it replaces
+// holds the intermediate CA that signed the new certificate. It also returns that CA's name.
+func (c Copy) DropsIntermediate(v *state.View, o Opener, value []byte) (issuer string, dropped bool) {
+	region, selector := keyring.RegionOfGroup(c.Secret.RecipientGroup)
+	served := ServedBy(v, &keyring.Node{Region: region, RouteSelector: selector})
+	i := slices.IndexFunc(served, func(other Copy) bool { return other.Name == c.Name })
+	if i < 0 {
+		return "", false
+	}
+
+	pair, err := c.parse(value)
+	if err != nil || !lacksChain(&pair) {
+		return "", false
+	}
+	previous, err := served[i].Open(v.Keyring, o)
+	return pair.Leaf.Issuer.String(), err == nil && previous.Chain.HasIntermediateFor(pair.Leaf)
+}
+
 // lacksChain reports whether a certificate comes without its issuer's. That is no mistake in itself, because
 // a company's root CA may sign certificates directly.
 func lacksChain(pair *keypair.Pair) bool {
-	return len(pair.Certificate.Certificate) == 1 && !bytes.Equal(pair.Leaf.RawIssuer, pair.Leaf.RawSubject)
+	return !pair.Chain.HasCAs() && !bytes.Equal(pair.Leaf.RawIssuer, pair.Leaf.RawSubject)
 }
 
 func (c Copy) hasChain(keys *keyring.Snapshot, o Opener) bool {
@@ -67,5 +85,5 @@ func (c Copy) hasChain(keys *keyring.Snapshot, o Opener) bool {
 		return false
 	}
 	pair, err := c.Open(keys, o)
-	return err == nil && len(pair.Certificate.Certificate) > 1
+	return err == nil && pair.Chain.HasCAs()
 }
