@@ -183,8 +183,8 @@ func TestConfigDeletesOnlyResourcesItOwns(t *testing.T) {
 
 func TestConfigWarnsOfValuesWithoutEffect(t *testing.T) {
 	t.Parallel()
-	const route = `{"kind": "Route", "name": "%s", "hosts": ["a.example.com"], "answer": {"status": 200}, ` +
-		`"max_staleness": "0s"}`
+	const route = `{"kind": "Route", "name": "%s", "hosts": ["a.example.com"], ` +
+		`"upstreams": [{"url": "http://a"}], "timeout": "0s"}`
 	config := hclOf(t, fmt.Sprintf(`{"documents": [%s], "files": {"b.yaml": %q}}`, fmt.Sprintf(route, "a"),
 		fmt.Sprintf(route, "b")))
 

@@ -77,12 +77,12 @@ func (c *configured) document(v tftypes.Value) (resource.Document, error) {
 	if len(problems) > 0 {
 		return resource.Document{}, fault.Wrap(fault.Invalid, errors.Join(problems...))
 	}
-	return documentOf(c.kind, typed)
+	return storedDocumentOf(c.kind, typed)
 }
 
 func (c *configured) spelling(v tftypes.Value) (spelling, error) {
 	v, _ = c.typed(v)
-	doc, err := documentOf(c.kind, v)
+	doc, err := storedDocumentOf(c.kind, v)
 	if err != nil {
 		return spelling{}, err
 	}

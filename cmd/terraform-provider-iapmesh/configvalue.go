@@ -60,7 +60,7 @@ func (k kindSchemas) show(kind string, spec []byte) (tftypes.Value, error) {
 // canonical returns an object as the mesh would store it, or unchanged if it is not a valid document.
 func (k kindSchemas) canonical(kind string, object tftypes.Value) tftypes.Value {
 	typed, _ := k.typed(kind, object, "")
-	doc, err := documentOf(kind, typed)
+	doc, err := storedDocumentOf(kind, typed)
 	if err != nil {
 		return object
 	}

@@ -326,8 +326,8 @@ func (c *configured) mayStay(state tftypes.Value, overrides map[string]tftypes.V
 	if next.Equal(old) {
 		return true
 	}
-	before, beforeErr := documentOf(c.kind, old)
-	after, afterErr := documentOf(c.kind, next)
+	before, beforeErr := storedDocumentOf(c.kind, old)
+	after, afterErr := storedDocumentOf(c.kind, next)
 	return beforeErr == nil && afterErr == nil && before.Hash == after.Hash
 }
 

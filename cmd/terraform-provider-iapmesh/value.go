@@ -15,12 +15,24 @@ import (
 // documentOf parses a Terraform value with the same rules as a document in mesh.yaml. The value must be fully
 // known.
 func documentOf(kind string, v tftypes.Value) (resource.Document, error) {
+	return parseValue(resource.Parse, kind, v)
+}
+
+// storedDocumentOf is like documentOf, for a value that may come from the state. It accepts what an earlier
+// version applied and this version refuses in a configuration.
+func storedDocumentOf(kind string, v tftypes.Value) (resource.Document, error) {
+	return parseValue(resource.ParseStored, kind, v)
+}
+
+func parseValue(
+	parse func(file string, data []byte) ([]resource.Document, error), kind string, v tftypes.Value,
+) (resource.Document, error) {
 	body, err := textOf(kind, v)
 	if err != nil {
 		return resource.Document{}, err
 	}
 
-	docs, err := resource.Parse(terraformSource, body) // JSON is valid YAML
+	docs, err := parse(terraformSource, body) // JSON is valid YAML
 	if err != nil {
 		return resource.Document{}, err
 	}

@@ -207,3 +207,18 @@ func TestStepUpAndDeviceAttributesAreWrittenToResourceDocument(t *testing.T) {
 		t.Errorf("file path as ca: got error %v, want one about the ca field", err)
 	}
 }
+
+func TestZeroGuardIsRefusedInConfigurationButReadFromState(t *testing.T) {
+	t.Parallel()
+	const group = `{"name": "root", "requesters": ["a/b"], "approvers": ["a/c"], "max": "1h"`
+	zero := value(t, "TemporaryGroup", group+`, "approver_mfa": "0s"}`)
+
+	if _, err := documentOf("TemporaryGroup", zero); err == nil || !strings.Contains(err.Error(), "without MFA") {
+		t.Errorf("configuration: error = %v, want a refusal", err)
+	}
+
+	want, _ := documentOf("TemporaryGroup", value(t, "TemporaryGroup", group+"}"))
+	if got, err := newConfigured("TemporaryGroup").document(zero); err != nil || got.Hash != want.Hash {
+		t.Errorf("state: document = %s, %v; want %s", got.JSON, err, want.JSON)
+	}
+}

@@ -201,14 +201,14 @@ func TestTerraformRefusesToReuseRenamedRouteNameInSameApply(t *testing.T) {
 	g.tf.run("plan -detailed-exitcode", "No changes")
 }
 
-func TestTerraformWarnsOfAZeroDuration(t *testing.T) {
+func TestTerraformRefusesZeroApproverMFA(t *testing.T) {
 	t.Parallel()
 	tf := newTerraform(t, nil)
 	tf.write(block("temporary_group", "g", `name = "root"`, `requesters = ["dev/engineering"]`,
 		`approvers = ["dev/finance"]`, `max = "1h"`, `approver_mfa = "0s"`))
 	tf.run("init")
 
-	tf.run("validate", "TemporaryGroup/root: approver_mfa: 0s is the same as leaving the field out")
+	tf.refuses("validate", "approver_mfa: zero would turn the check off")
 }
 
 func TestTerraformResourceAddressChangeKeepsMeshResources(t *testing.T) {

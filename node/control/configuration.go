@@ -59,7 +59,7 @@ func (c *Controller) Apply(ctx context.Context, by string, req *iapmeshv1.ApplyR
 	var errs []error
 	for _, r := range req.Resources {
 		ref := resource.Ref{Kind: r.Kind, Name: r.Name}
-		doc, err := resource.FromJSON(ref, r.Spec, r.Source)
+		doc, err := resource.FromRequest(ref, r.Spec, r.Source)
 		if err != nil {
 			errs = append(errs, fault.About(err, diag.Resource(ref.Kind).Ref(ref.Name)))
 			continue

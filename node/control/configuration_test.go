@@ -264,3 +264,12 @@ func TestApplyReportsCommitFailuresByKind(t *testing.T) {
 	_, err = w.Apply(t.Context(), "admin/ana", apply(t, zones("a")))
 	wantKind(t, "an engine that fails", err, fault.Internal, "the disk")
 }
+
+func TestApplyRefusesZeroGuardInJSON(t *testing.T) {
+	t.Parallel()
+	w := startRegions(t)
+	spec := `{"kind": "Route", "name": "a", "hosts": ["a.test"], "answer": {"status": 200}, "max_staleness": "0m"}`
+	req := &iapmeshv1.ApplyRequest{Resources: []*iapmeshv1.Resource{{Kind: "Route", Name: "a", Spec: []byte(spec)}}}
+
+	wantKind(t, "apply", errOf2(w.Apply(t.Context(), "admin/ana", req)), fault.Invalid, "max_staleness: zero")
+}

@@ -18,7 +18,13 @@ var ErrNoResource = errors.New("no resources found")
 
 // Parse strictly parses the documents in one mesh.yaml file. An unknown field is an error, reported with its
 // line and column. The returned error may list several problems. The file name is used only in messages.
-func Parse(file string, data []byte) ([]Document, error) {
+func Parse(file string, data []byte) ([]Document, error) { return parse(file, data, newInput) }
+
+// ParseStored is like [Parse], for a text that has been applied before, such as a Terraform state. It reads a
+// zero duration that Parse refuses as an omitted field.
+func ParseStored(file string, data []byte) ([]Document, error) { return parse(file, data, storedText) }
+
+func parse(file string, data []byte, from origin) ([]Document, error) {
 	var docs []Document
 	var errs []error
 	seen := map[Ref]string{}
@@ -32,7 +38,7 @@ func Parse(file string, data []byte) ([]Document, error) {
 		}
 		var doc Document
 		if err == nil {
-			doc, err = parseOne(d)
+			doc, err = parseOne(d, from)
 		}
 		if err != nil {
 			errs = append(errs, err)
@@ -56,7 +62,7 @@ func Parse(file string, data []byte) ([]Document, error) {
 	return docs, nil
 }
 
-func parseOne(d strictyaml.Document) (Document, error) {
+func parseOne(d strictyaml.Document, from origin) (Document, error) {
 	source := fmt.Sprintf("%s:%d", d.File, d.Line)
 	kind := d.Text("kind")
 	if kind == "" {
@@ -69,8 +75,13 @@ func parseOne(d strictyaml.Document) (Document, error) {
 	if err != nil {
 		return Document{}, diag.At(source, err)
 	}
+
+	markGuards(spec)
 	if err := compat.Decode(compat.MeshFile, d, spec); err != nil {
 		return Document{}, fault.About(err, diag.Resource(kind).Ref(cmp.Or(d.Text("name"), spec.Ref().Name)))
+	}
+	if err := checkGuards(spec); err != nil && from == newInput {
+		return Document{}, diag.At(source, err)
 	}
 
 	spec.setSource(d.File, d.Line)

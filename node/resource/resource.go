@@ -182,6 +182,16 @@ func HashOf(ref Ref, spec []byte) [32]byte {
 // FromJSON strictly decodes a resource from its canonical JSON and validates it again, because stored state
 // is no more trusted than user input.
 func FromJSON(ref Ref, spec []byte, source string) (Document, error) {
+	return fromJSON(ref, spec, source, storedText)
+}
+
+// FromRequest is like [FromJSON], for a resource that a caller wants to apply. Like [Parse], it also refuses a
+// zero duration that would turn a check off.
+func FromRequest(ref Ref, spec []byte, source string) (Document, error) {
+	return fromJSON(ref, spec, source, newInput)
+}
+
+func fromJSON(ref Ref, spec []byte, source string, from origin) (Document, error) {
 	if err := checkSize(ref, spec); err != nil {
 		return Document{}, err
 	}
@@ -190,6 +200,7 @@ func FromJSON(ref Ref, spec []byte, source string) (Document, error) {
 		return Document{}, err
 	}
 
+	markGuards(s)
 	dec := json.NewDecoder(strings.NewReader(string(spec)))
 	dec.DisallowUnknownFields()
 	if err := dec.Decode(s); err != nil {
@@ -200,6 +211,9 @@ func FromJSON(ref Ref, spec []byte, source string) (Document, error) {
 	}
 	if s.Ref() != ref {
 		return Document{}, fault.New(fault.Invalid, "%s: its spec belongs to %s", ref, s.Ref())
+	}
+	if err := checkGuards(s); err != nil && from == newInput {
+		return Document{}, err
 	}
 
 	if file, line, ok := strings.Cut(source, ":"); ok {

@@ -50,8 +50,11 @@ func durationFields(t reflect.Type, parent string) (paths []string) {
 func TestEveryZeroDurationGetsAWarning(t *testing.T) {
 	t.Parallel()
 	exempt := map[string]string{
-		"TemporaryGroup max":       "zero is refused",
-		"Settings ssh_ca_rotation": "zero is the documented way to rotate only by hand",
+		"Settings console.mfa":        "zero is refused",
+		"Route max_staleness":         "zero is refused",
+		"TemporaryGroup approver_mfa": "zero is refused",
+		"TemporaryGroup max":          "zero is refused",
+		"Settings ssh_ca_rotation":    "zero is the documented way to rotate only by hand",
 	}
 
 	for _, kind := range resource.Kinds() {

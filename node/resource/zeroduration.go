@@ -1,6 +1,7 @@
 package resource
 
 import (
+	"errors"
 	"regexp"
 	"slices"
 
@@ -8,6 +9,66 @@ import (
 	"github.com/iapmesh/iapmesh/internal/diag/finding"
 	"github.com/iapmesh/iapmesh/internal/text/strictyaml"
 	"github.com/iapmesh/iapmesh/internal/text/usertext"
+)
+
+// guard is a field that limits the age of something that grants access. Zero reads like the strictest limit,
+// but would turn the check off, so it is refused.
+type guard struct {
+	path      string
+	value     *Duration
+	effect    string // what happens without the check
+	strictest string
+}
+
+func guardsOf(spec Spec) []guard {
+	switch s := spec.(type) {
+	case *Settings:
+		return []guard{{"console.mfa", &s.Console.MFA, "administrators would get in without MFA", "5m"}}
+	case *TemporaryGroup:
+		return []guard{{"approver_mfa", &s.ApproverMFA, "approvers would grant access without MFA", "1m"}}
+	case *Route:
+		return []guard{{"max_staleness", &s.MaxStaleness,
+			"a node that is cut off would keep admitting users whose access was revoked", "2s"}}
+	}
+	return nil
+}
+
+// omitted marks a guard that a text has not set. No text can produce a negative duration.
+const omitted Duration = -1
+
+// markGuards prepares an empty spec for decoding. Without the mark, a zero and an omitted field would decode to
+// the same value. Unlike a search of the text, this finds every spelling that the decoder accepts.
+func markGuards(spec Spec) {
+	for _, g := range guardsOf(spec) {
+		*g.value = omitted
+	}
+}
+
+// checkGuards removes the marks of markGuards from a decoded spec, and returns an error for each guard that the
+// text set to zero.
+func checkGuards(spec Spec) error {
+	var errs []error
+	for _, g := range guardsOf(spec) {
+		switch *g.value {
+		case omitted:
+			*g.value = 0
+		case 0:
+			errs = append(errs, diag.FieldError(g.path, ": zero would turn the check off, so %s. Write a longer "+
+				"duration (the strictest is %s), or remove the field if you want no check", g.effect, g.strictest))
+		}
+	}
+	if len(errs) == 0 {
+		return nil
+	}
+	return spec.Ref().about(diag.At(spec.Ref().String(), errors.Join(errs...)))
+}
+
+// origin says where the text of a resource comes from.
+type origin int
+
+const (
+	newInput   origin = iota // a user or a program wants to apply it
+	storedText               // it was applied earlier, so it must open even if it sets a guard to zero
 )
 
 // zeroDuration describes a field for which a zero duration is the same as omitting the field, although a
@@ -19,12 +80,9 @@ type zeroDuration struct {
 
 const usesDefault = "the default applies. Set the duration that you want"
 
-// zeroDurations lists all such fields. A test checks it against every duration field of every kind. It is
-// never modified.
+// zeroDurations lists all such fields that are not guards. A test checks both lists against every duration
+// field of every kind. It is never modified.
 var zeroDurations = []zeroDuration{
-	{"TemporaryGroup", "", "approver_mfa", "approvers do not need MFA. The strictest value is 1m"},
-	{"Route", "", "max_staleness", "a node serves the route no matter how stale its view is. The " +
-		"strictest value is 2s"},
 	{"Route", "", "timeout", usesDefault},
 	{"Route", "", "body_timeout", usesDefault},
 	{"Route", "", "connect_timeout", usesDefault},
@@ -33,7 +91,6 @@ var zeroDurations = []zeroDuration{
 	{"Settings", "", "jwks_max_age", usesDefault},
 	{"Settings", "", "session_key_rotation", usesDefault},
 	{"Settings", "", "assertion_key_rotation", usesDefault},
-	{"Settings", "console", "mfa", "administrators do not need MFA. The strictest value is 5m"},
 	{"Settings", "session", "token", usesDefault},
 	{"Settings", "session", "recheck", usesDefault},
 	{"Settings", "session", "max", usesDefault},
@@ -45,7 +102,7 @@ var zeroApprovals = zeroDuration{"TemporaryGroup", "", "approvals",
 	"each request needs one approval. To grant access without approval, use self_approval"}
 
 // FileWarnings returns warnings, with their positions, about values in a mesh.yaml that are written as zero,
-// such as "approver_mfa: 0s". Only the file's text shows them: canonical JSON omits such a field, so the
+// such as "timeout: 0s". Only the file's text shows them: canonical JSON omits such a field, so the
 // leader cannot warn about it. Errors in the file are left to [Parse].
 func FileWarnings(file string, data []byte) []string { return finding.Texts(FileFindings(file, data)) }
 
