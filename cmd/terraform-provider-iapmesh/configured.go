@@ -238,6 +238,7 @@ func (c *configured) Read(ctx context.Context, req framework.ReadRequest, resp *
 		// An unreadable state is from another provider version.
 		if old, unreadable := c.spelling(req.State.Raw); unreadable == nil {
 			now.value, err = now.like(old)
+			now.value = withPriorHeaders(now.value, old.value)
 		}
 	}
 	if err != nil {

@@ -11,6 +11,7 @@ import (
 	"github.com/hashicorp/terraform-plugin-go/tftypes"
 	"golang.org/x/text/unicode/norm"
 
+	"github.com/iapmesh/iapmesh/internal/headersecret"
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
@@ -83,7 +84,7 @@ func (k kindSchemas) refresh(
 		return now, false, err
 	}
 
-	now = withHiddenHeaders(now)
+	now = withPriorHeaders(withHiddenHeaders(now), prior)
 	if prior.IsNull() {
 		return now, false, nil
 	}
@@ -155,7 +156,7 @@ func withHiddenHeaders(object tftypes.Value) tftypes.Value {
 		if !v.IsKnown() {
 			continue
 		}
-		if text, _ := scalarOf(v, tftypes.String).(string); text != "" && !v.IsNull() {
+		if text, _ := scalarOf(v, tftypes.String).(string); isDigested(text) && !v.IsNull() {
 			digest := sha256.Sum256([]byte(text))
 			hidden[name] = tftypes.NewValue(tftypes.String, fmt.Sprintf("(hidden, SHA-256 %x)", digest[:8]))
 		}
@@ -165,6 +166,8 @@ func withHiddenHeaders(object tftypes.Value) tftypes.Value {
 	out["request_headers"] = objectOf(hidden)
 	return objectOf(out)
 }
+
+func isDigested(value string) bool { return value != "" && !headersecret.IsPlaceholder(value) }
 
 // configState is the state or the plan of an iapmesh_config.
 type configState struct {

@@ -15,7 +15,6 @@ import (
 
 	meshdiag "github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/diag/finding"
-	"github.com/iapmesh/iapmesh/internal/diag/sideeffect"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/node/resource"
 )
@@ -193,8 +192,9 @@ func (c *configured) preview(
 	// Warn about literal credentials and public access here, so that these most important warnings appear even
 	// without a dry run.
 	if c.kind == "Route" {
-		credentials := sideeffect.LiteralCredentials(ref, knownRequestHeaders(resp.Plan.Raw))
-		p.report.addSideEffects(ref, finding.Texts(credentials), diags)
+		route := resource.Route{Name: ref.Name, RequestHeaders: knownStrings(resp.Plan.Raw, "request_headers"),
+			Tags: knownStrings(resp.Plan.Raw, "tags")}
+		p.report.addSideEffects(ref, finding.Texts(route.CredentialFindings()), diags)
 	}
 	if c.allowsAnyone(resp.Plan.Raw) && !c.allowsAnyone(req.State.Raw) {
 		warnOfPublic([]string{ref.String()}, []string{"The route gains an allow rule with anyone = true, which " +
@@ -202,21 +202,21 @@ func (c *configured) preview(
 	}
 }
 
-// knownRequestHeaders returns the request_headers of a route's plan whose values are known.
-func knownRequestHeaders(plan tftypes.Value) map[string]string {
+// knownStrings returns the entries of a map attribute of a plan whose values are known.
+func knownStrings(plan tftypes.Value, attribute string) map[string]string {
 	var values map[string]tftypes.Value
-	if attributes(plan)["request_headers"].As(&values) != nil {
+	if attributes(plan)[attribute].As(&values) != nil {
 		return nil
 	}
 
-	headers := map[string]string{}
+	known := map[string]string{}
 	for name, v := range values {
 		var text string
 		if v.As(&text) == nil {
-			headers[name] = text
+			known[name] = text
 		}
 	}
-	return headers
+	return known
 }
 
 // allowsAnyone reports whether a plan or a state is known to have an allow rule with anyone = true.

@@ -32,7 +32,7 @@ func TestSideEffectWarningsAppearUnderSeparateHeading(t *testing.T) {
 	t.Parallel()
 	ref := resource.Ref{Kind: "Route", Name: "wiki"}
 	for _, code := range []string{diag.FindingRevert, diag.FindingAdminRole, diag.FindingKeyStranded,
-		diag.FindingRollbackEnds, diag.FindingLiteralSecret, diag.FindingOtherRoutes} {
+		diag.FindingRollbackEnds, diag.FindingPrivateKey, diag.FindingOtherRoutes} {
 		p, all := &previewer{mesh: new(mesh)}, finding.List{finding.New(code, "text", "key/other")}
 
 		var planned, deleted tfdiag.Diagnostics

@@ -67,7 +67,8 @@ const (
 	FindingAdminRole     = "admin_role"     // someone gains or loses an administrative role
 	FindingKeyStranded   = "key_stranded"   // a key or its nodes lose a route that was in their scope
 	FindingRollbackEnds  = "rollback_ends"  // the first use of a feature prevents a rollback
-	FindingLiteralSecret = "literal_secret" // a resource appears to contain a credential
+	FindingLiteralSecret = "literal_secret" // request_headers appears to contain a credential
+	FindingPrivateKey    = "private_key"    // a resource contains a private key
 	FindingOtherRoutes   = "other_routes"   // the change also affects routes that it does not edit
 )
 

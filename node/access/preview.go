@@ -13,6 +13,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/headersecret"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/release/skew"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
@@ -208,7 +209,8 @@ func (p *meshInfo) changedBy(
 	}
 
 	var changed []resource.Ref
-	moved, hashes := false, maps.Clone(p.resources.Hashes)
+	var moved, redacted bool
+	hashes := maps.Clone(p.resources.Hashes)
 	for _, ch := range dryRun.Changes {
 		ref := resource.Ref{Kind: ch.Kind, Name: ch.Name}
 		moved = moved || !bytes.Equal(all[ref].GetSpec(), ch.Before)
@@ -216,6 +218,7 @@ func (p *meshInfo) changedBy(
 			continue
 		}
 		changed = append(changed, ref)
+		redacted = redacted || headersecret.HasPlaceholder(ch.After)
 		delete(hashes, ref.String())
 		all[ref] = &iapmeshv1.Resource{Kind: ch.Kind, Name: ch.Name, Spec: ch.After}
 		if len(ch.After) == 0 {
@@ -226,7 +229,8 @@ func (p *meshInfo) changedBy(
 	// Teams change their routes at any time, and must not be able to fail an owner's diff, prune or undo. With
 	// delegated zones, the change is therefore previewed on top of the latest configuration.
 	next, digest := p.decodeNext(all, hashes)
-	if moved || len(p.config.DelegatedZones) == 0 && !bytes.Equal(digest[:], dryRun.ManifestDigest) {
+	differs := !redacted && !bytes.Equal(digest[:], dryRun.ManifestDigest) // a placeholder changes the digest
+	if moved || len(p.config.DelegatedZones) == 0 && differs {
 		return nil, nil, fault.New(fault.Conflict, "the configuration was changed concurrently: try again")
 	}
 	return &next, changed, nil

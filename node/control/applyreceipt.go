@@ -41,7 +41,7 @@ func (a *applyRun) complete(ctx context.Context, s *keyring.Snapshot) {
 
 	brief, bare := full, full
 	full.Changes, brief.Changes, bare.Changes = nil, nil, nil
-	redact := func(spec []byte) []byte { return privatekeys.Hide(hideRequestHeaders(ctx, spec)) }
+	redact := func(spec []byte) []byte { return privatekeys.Hide(headerVisibility(ctx).Hide(spec)) }
 	for _, ch := range a.applied.Changes {
 		full.Changes = append(full.Changes, &iapmeshv1.ResourceChange{Kind: ch.Kind, Name: ch.Name,
 			Action: ch.Action, Before: redact(ch.Before), After: redact(ch.After)})

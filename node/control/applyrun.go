@@ -10,6 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/internal/config/storedcert"
+	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -45,6 +46,7 @@ func (t ctxMutex) unlock() { <-t }
 type applyRun struct {
 	controller *Controller
 	request
+	sent map[resource.Ref]resource.Document // request.set as the caller sent it, with any placeholders
 
 	checked  *checkedChange
 	rollback finding.List
@@ -157,6 +159,11 @@ func (a *applyRun) commit(ctx context.Context) (err error) {
 // review.
 func (a *applyRun) authorize(t *txn.Tx) (*iapmeshv1.Manifest, error) {
 	m, err := t.Manifest()
+	if err != nil {
+		return nil, err
+	}
+
+	a.set, err = a.controller.withStoredHeaders(t.Ctx, m, a.sent)
 	if err != nil {
 		return nil, err
 	}

@@ -43,15 +43,18 @@ func (s *configHistoryServer) GetConfigChange(
 		return nil, err
 	}
 
-	// Unlike GetResources, this hides private keys from owners too: diffs end up in tickets and CI logs.
+	visible := headerVisibility(ctx)
 	for _, r := range change.Resources {
-		for _, version := range []*iapmeshv1.Resource{r.Before, r.After} {
-			if version == nil {
-				continue
-			}
+		if r.Before != nil {
+			r.Before.Spec = visible.HideChanged(r.Before.Spec, r.After.GetSpec())
+		}
+		if r.After != nil {
+			r.After.Spec = visible.Hide(r.After.Spec)
+		}
 
-			version.Spec = hideRequestHeaders(ctx, version.Spec)
-			if privatekeys.In(version.Spec) {
+		// Unlike GetResources, this hides private keys from owners too: diffs end up in tickets and CI logs.
+		for _, version := range []*iapmeshv1.Resource{r.Before, r.After} {
+			if privatekeys.In(version.GetSpec()) {
 				version.Spec, r.Redacted = privatekeys.Hide(version.Spec), true
 			}
 		}

@@ -122,7 +122,7 @@ func (c *Controller) change(
 	r.proposal = changelog.Proposal{By: by, Request: req}
 	r.hiddenGroups = c.hiddenGroups(ctx, r)
 
-	run := &applyRun{controller: c, request: r}
+	run := &applyRun{controller: c, request: r, sent: set}
 	perform := run.apply
 	if req.DryRun {
 		perform = run.review
@@ -133,7 +133,8 @@ func (c *Controller) change(
 
 	applied, checked := &run.applied, run.checked
 	for _, ch := range applied.Changes {
-		ch.Before, ch.After = c.redactSpec(ctx, ch.Before), c.redactSpec(ctx, ch.After)
+		after := headerVisibility(ctx).HideChanged(ch.After, ch.Before)
+		ch.Before, ch.After = c.redactSpec(ctx, ch.Before), c.redactSpec(ctx, after)
 	}
 	// Contact providers only for owners. Otherwise, a non-owner could use a dry run to make the leader connect
 	// to any address.
@@ -204,10 +205,6 @@ type checkedChange struct {
 }
 
 func (c *Controller) check(t *txn.Tx, from *iapmeshv1.Manifest, r request) (*checkedChange, error) {
-	if err := refuseHiddenHeaders(r.set); err != nil {
-		return nil, err
-	}
-
 	owned := ownersOf(from)
 	r.remove = owned.removable(r.remove, r.owners)
 

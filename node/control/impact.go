@@ -17,6 +17,5 @@ func impactFindings(t *txn.Tx, after *resource.Configuration, users []identity.I
 	if caller := txn.Actor(t.Ctx); caller.SessionID != "" {
 		change.Caller, change.Session = caller.Subject, t.View.AdminSessions()[caller.SessionID]
 	}
-	return slices.Concat(change.AdminRoles(), change.StrandedKeys(), change.LiteralCredentials(),
-		change.PrivateKeys(), change.SignInLoops())
+	return slices.Concat(change.AdminRoles(), change.StrandedKeys(), change.PrivateKeys(), change.SignInLoops())
 }

@@ -133,7 +133,7 @@ func (c *Controller) resourcesOf(
 // older releases stored them, and old configurations are kept. Only owners can see such keys, as they could
 // from a snapshot, and only if an audit record is written.
 func (c *Controller) redactSpec(ctx context.Context, spec []byte) []byte {
-	spec = hideRequestHeaders(ctx, spec)
+	spec = headerVisibility(ctx).Hide(spec)
 	if !privatekeys.In(spec) {
 		return spec
 	}

@@ -49,6 +49,7 @@ var hazardChecks = []func(*Configuration) []Hazard{
 	(*Configuration).voidHazards,
 	(*Configuration).evidentSlips,
 	(*Configuration).servicesWithoutSettings,
+	(*Configuration).literalCredentials,
 }
 
 // Hazards returns the hazards that no owner has accepted. The result is cached, and must not be modified.

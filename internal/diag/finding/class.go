@@ -64,7 +64,8 @@ var classifications = map[string]Classification{
 	diag.FindingConditionVoid:   {Refused, "the mesh has proved that users get in without meeting the condition"},
 	diag.FindingDenyTypo:        {Refused, "the users or requests that the rule is meant to deny get in"},
 	diag.FindingSettingsMissing: {Refused, "every call of the Service would fail"},
-	diag.FindingLiteralSecret:   {Harmless, "the configuration and its history are not encrypted"},
+	diag.FindingLiteralSecret:   {Refused, "the configuration and its history are not encrypted"},
+	diag.FindingPrivateKey:      {Harmless, "only owners can read the key, and each read is audited"},
 
 	diag.FindingRevert:          {Harmless, "can restore access that another writer removed"},
 	diag.FindingInheritedRevert: {Harmless, "can restore access that another writer removed"},

@@ -1,6 +1,5 @@
-// Package sideeffect identifies the findings that describe side effects of a configuration change, and
-// implements the one such check that can run offline. The leader, the CLI and the Terraform provider share
-// it.
+// Package sideeffect identifies the findings that describe side effects of a configuration change. The leader,
+// the CLI and the Terraform provider share it.
 package sideeffect
 
 import (
@@ -17,7 +16,7 @@ func Filter(all finding.List) (effects finding.List) {
 	for _, f := range all {
 		switch f.Code {
 		case diag.FindingRevert, diag.FindingAdminRole, diag.FindingKeyStranded, diag.FindingRollbackEnds,
-			diag.FindingLiteralSecret, diag.FindingOtherRoutes, diag.FindingInheritedRevert:
+			diag.FindingPrivateKey, diag.FindingOtherRoutes, diag.FindingInheritedRevert:
 			effects = append(effects, f)
 		}
 	}

@@ -8,7 +8,6 @@ import (
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/diag/finding"
-	"github.com/iapmesh/iapmesh/internal/diag/sideeffect"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/node/resource"
 )
@@ -66,15 +65,15 @@ func validate(docs []resource.Document, regions []string) (validation, error) {
 	}
 	for i, d := range docs {
 		docs[i] = d.Replacing(resource.Document{})
-		if r, ok := d.Spec.(*resource.Route); ok {
-			result.Findings = append(result.Findings, sideeffect.LiteralCredentials(r.Ref(), r.RequestHeaders)...)
-		}
 	}
 
 	if !result.Complete {
 		var errs []error
 		for _, d := range docs {
 			errs = append(errs, d.Check())
+			if r, ok := d.Spec.(*resource.Route); ok {
+				errs = append(errs, finding.Refuse(r.CredentialFindings()))
+			}
 		}
 		return result, errors.Join(errs...)
 	}

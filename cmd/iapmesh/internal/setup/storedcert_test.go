@@ -100,6 +100,22 @@ func TestCertificateFromFlagOrExpiredIsKeptOnDiskNotInMesh(t *testing.T) {
 	}
 }
 
+func TestCertificateWithWrongChainIsRefused(t *testing.T) {
+	t.Parallel()
+	p := goodPlan(t)
+	server := certtest.Server("apps", time.Hour, time.Hour, p.Host, p.SignInHost)
+	issued := certtest.New("CA", time.Hour, time.Hour).Issue(server.Certificate)
+	p.CertFile = filepath.Join(t.TempDir(), "renewed.pem")
+	p.KeyFile = p.CertFile
+	write(t, p.CertFile, issued.WithKey()+certtest.New("Previous CA", time.Hour, time.Hour).PEM)
+
+	in := newInterview(&strings.Builder{})
+	in.Ask = nil
+	if _, err := in.Complete(t.Context(), &p); err == nil || !strings.Contains(err.Error(), "in its chain signed it") {
+		t.Errorf("error = %v, want a refusal of the chain", err)
+	}
+}
+
 func TestJoinAsksForNoCertificateIfStoredOnesCoverEveryHost(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)

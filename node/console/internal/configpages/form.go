@@ -10,6 +10,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/headersecret"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -275,8 +276,20 @@ func proposalOf(r *web.Request, next string, notes []string, specs ...resource.S
 		refs = append(refs, spec.Ref())
 	}
 
-	file, err := configedit.YAML(specs...)
+	file, err := configedit.VisibleYAML(headerVisibility(r), specs...)
 	return proposal{file: file, bases: basesOf(r, refs...), next: next, notes: notes}, err
+}
+
+// headerVisibility returns which values of request_headers the session may see. Pages that are built from this
+// node's view must apply it themselves, because the view has every value.
+func headerVisibility(r *web.Request) headersecret.Visibility {
+	switch {
+	case r.HasRole(keyring.Owner):
+		return headersecret.AllValues
+	case r.HasRole(keyring.Viewer):
+		return headersecret.NoCredentials
+	}
+	return headersecret.NoValues
 }
 
 // leaderManifest fetches the hash and owner of every resource from the leader, and optionally the resources'

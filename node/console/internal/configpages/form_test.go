@@ -54,6 +54,27 @@ func TestFormsNeverShowOrOverwritePrivateKey(t *testing.T) {
 	}
 }
 
+func TestFormsShowCredentialOnlyToOwners(t *testing.T) {
+	t.Parallel()
+	docs := must.Get(resource.Parse(fileName, []byte(`{kind: Route, name: logs, hosts: [logs.example.com],
+ upstreams: [{url: "http://a"}], request_headers: {X-Token: s3cr3t}}`)))
+
+	for _, role := range []keyring.AdminRole{keyring.Viewer, keyring.Operator, keyring.Owner} {
+		r := &web.Request{Request: httptest.NewRequest(http.MethodGet, "/", nil), Session: &session.Session{Role: role},
+			View: &state.View{Config: must.Get(resource.Compile(docs, nil))}}
+		r.SetPathValue("kind", "Route")
+		r.SetPathValue("name", "logs")
+
+		_, shown, err := resourceInPath(r)
+		must.Do(t, err)
+		for _, text := range []string{string(shown), string(must.Get(proposalOf(r, "", nil, docs[0].Spec)).file)} {
+			if !strings.Contains(text, "X-Token") || strings.Contains(text, "s3cr3t") != (role == keyring.Owner) {
+				t.Errorf("role %v: want the header's name, and its value only for owners, got %s", role, text)
+			}
+		}
+	}
+}
+
 func TestFormShowsEachErrorAtItsField(t *testing.T) {
 	t.Parallel()
 	group, secret := groupField("", nil), &formField{paths: "mysql.accounts."}

@@ -43,7 +43,8 @@ func showResources(r *web.Request) (*web.Page, error) {
 		"iapmesh get TYPE -o yaml", p), nil
 }
 
-// resourceInPath returns the resource named in the URL, and its YAML without private keys.
+// resourceInPath returns the resource named in the URL, and its YAML without private keys or credentials
+// that the session may not see.
 func resourceInPath(r *web.Request) (resource.Document, []byte, error) {
 	ref := resource.Ref{Kind: r.PathValue("kind"), Name: r.PathValue("name")}
 	d := r.View.Config.Document(ref)
@@ -51,7 +52,9 @@ func resourceInPath(r *web.Request) (resource.Document, []byte, error) {
 		return d, nil, fault.New(fault.NotFound, "no resource is named %.120q", ref)
 	}
 
-	text, err := configedit.Show(d)
+	shown := d
+	shown.JSON = headerVisibility(r).Hide(d.JSON)
+	text, err := configedit.Show(shown)
 	return d, text, err
 }
 

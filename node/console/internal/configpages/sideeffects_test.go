@@ -15,7 +15,7 @@ import (
 func TestPreviewShowsSideEffectsFirst(t *testing.T) {
 	t.Parallel()
 	codes := []string{diag.FindingRevert, diag.FindingAdminRole, diag.FindingKeyStranded, diag.FindingRollbackEnds,
-		diag.FindingLiteralSecret, diag.FindingOtherRoutes}
+		diag.FindingPrivateKey, diag.FindingOtherRoutes}
 	findings := finding.List{finding.New(diag.FindingNotice, "an ordinary warning")}
 	for _, code := range codes {
 		findings = append(findings, finding.New(code, "<"+code+">"))

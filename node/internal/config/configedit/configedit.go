@@ -12,6 +12,7 @@ import (
 	"slices"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/headersecret"
 	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/internal/text/strictyaml"
 	"github.com/iapmesh/iapmesh/node/internal/config/privatekeys"
@@ -34,6 +35,11 @@ func invalid(field, format string, args ...any) error {
 // YAML encodes resources as one file. It returns Invalid if a resource contains a private key, because the
 // file is sent to a browser and apply refuses to change such a resource. The key is never dropped silently.
 func YAML(specs ...resource.Spec) ([]byte, error) {
+	return VisibleYAML(headersecret.AllValues, specs...)
+}
+
+// VisibleYAML is like YAML, with a placeholder for each request header that is not visible.
+func VisibleYAML(visible headersecret.Visibility, specs ...resource.Spec) ([]byte, error) {
 	var docs [][]byte
 	for _, spec := range specs {
 		body, err := json.Marshal(spec)
@@ -45,7 +51,7 @@ func YAML(specs ...resource.Spec) ([]byte, error) {
 				"key is removed: edit it as YAML", spec.Ref())
 		}
 
-		doc, err := strictyaml.FromJSON(withCompactDurations(spec.Ref().Kind, body))
+		doc, err := strictyaml.FromJSON(withCompactDurations(spec.Ref().Kind, visible.Hide(body)))
 		if err != nil {
 			return nil, err
 		}

@@ -1,6 +1,6 @@
 // Package impact finds the consequences of a configuration change that comparing policies does not reveal:
-// who gains or loses an administrative role, which keys and nodes lose routes, and which credentials would be
-// stored.
+// who gains or loses an administrative role, which keys and nodes lose routes, and which private keys would
+// be stored.
 //
 // The checks report nothing if nothing changes, and perform no I/O. Findings name users, keys and nodes, so
 // they must be shown only to callers who may list those objects.
@@ -12,7 +12,6 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/diag/finding"
-	"github.com/iapmesh/iapmesh/internal/diag/sideeffect"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/internal/config/privatekeys"
@@ -37,22 +36,12 @@ type Change struct {
 	Session *iapmeshv1.AdminSession // the caller's session; nil unless created by "iapmesh admin login"
 }
 
-// LiteralCredentials finds credentials in the request_headers of new and updated routes.
-func (c Change) LiteralCredentials() (out finding.List) {
-	for _, r := range c.After.Routes {
-		if c.edits(r) {
-			out = append(out, sideeffect.LiteralCredentials(r.Ref(), r.RequestHeaders)...)
-		}
-	}
-	return out
-}
-
 // PrivateKeys finds private keys in new and updated resources. Package resource rejects most private keys,
 // but has always accepted a key in a field whose name contains a dot, or in any list item but the first.
 func (c Change) PrivateKeys() (out finding.List) {
 	for _, d := range c.After.Documents() {
 		if d.Hash != c.Before.Document(d.Ref()).Hash && privatekeys.In(d.JSON) {
-			out = append(out, newFinding(diag.FindingLiteralSecret, d.Ref(), "this resource contains a private "+
+			out = append(out, newFinding(diag.FindingPrivateKey, d.Ref(), "this resource contains a private "+
 				"key. The configuration is not secret and old revisions are kept: remove the key, and replace it "+
 				"if it has been applied"))
 		}

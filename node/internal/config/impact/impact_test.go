@@ -35,7 +35,7 @@ func (s scenario) check(t *testing.T, c impact.Change, before string) {
 	}
 	c.Before, c.After = compile(before), compile(strings.NewReplacer(s.edits...).Replace(before))
 
-	got := finding.Texts(slices.Concat(c.AdminRoles(), c.StrandedKeys(), c.LiteralCredentials(), c.PrivateKeys(),
+	got := finding.Texts(slices.Concat(c.AdminRoles(), c.StrandedKeys(), c.PrivateKeys(),
 		c.SignInLoops()))
 	if !slices.EqualFunc(got, s.want, strings.Contains) {
 		t.Errorf("findings after the edits %q:\n%s\nwant %q", s.edits, strings.Join(got, "\n"), s.want)
@@ -126,8 +126,7 @@ func TestFindingsReportKeysThatLoseAccessAndPlaintextCredentials(t *testing.T) {
 	}
 	shop, wiki := route("shop", ""), route("wiki", "tags: {env: test}")
 	a, b := route("plant-a", ""), route("plant-b", "")
-	before := people + shop + wiki + a + b + route("logs", "request_headers: {X-Api-Key: s3cr3t}") +
-		"---\n{kind: Service, name: bot}\n"
+	before := people + shop + wiki + a + b + "---\n{kind: Service, name: bot}\n"
 
 	now, proxy := time.Now(), []keyring.Role{keyring.RoleProxy}
 	later := now.Add(time.Hour)
@@ -158,7 +157,6 @@ func TestFindingsReportKeysThatLoseAccessAndPlaintextCredentials(t *testing.T) {
 		"more specific route": {[]string{shop, shop + strings.Replace(shop, "name: shop", "name: api, path: /api", 1)},
 			[]string{"from shop to api"}},
 		"renamed Service": {[]string{"name: bot", "name: robot"}, []string{"stop working: key nightly (1)."}},
-		"new credential":  {[]string{"s3cr3t", "0th3r"}, []string{"Route/logs: request_headers: X-Api-Key"}},
 	} {
 		t.Run(name, func(t *testing.T) { s.check(t, c, before) })
 	}

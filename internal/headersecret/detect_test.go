@@ -1,17 +1,13 @@
-package sideeffect_test
+package headersecret_test
 
 import (
 	"strings"
 	"testing"
 
-	"github.com/iapmesh/iapmesh/internal/diag/sideeffect"
+	"github.com/iapmesh/iapmesh/internal/headersecret"
 )
 
-type route struct{}
-
-func (route) String() string { return "Route/logs" }
-
-func TestLiteralCredentialsDetectsSecretsInHeaders(t *testing.T) {
+func TestIsCredentialDetectsSecretsInHeaders(t *testing.T) {
 	t.Parallel()
 	for header, want := range map[string]bool{
 		"Authorization: Bearer s3cr3t":           true,
@@ -23,6 +19,17 @@ func TestLiteralCredentialsDetectsSecretsInHeaders(t *testing.T) {
 		"X-Upstream: Bearer s3cr3t":              true,
 		"X-Upstream: eyJhbGc.eyJzdWI.c2ln":       true,
 		"X-Upstream: https://a:s3cr3t@db.test/":  true,
+		`X-Auth: {"token": "s3cr3t"}`:            true,
+		"X-Api-Key-V2: 9f8e7d6c5b4a39281706f5e4": true,
+		"X-Origin-Verify: 9f8e7d6c5b4a39281706":  true,
+		"X-Upstream: Token 9f8e7d6c5b4a3928":     true,
+		"X-Hook: https://a.test/?token=s3cr3t99": true,
+		"Cookie: _app=9f8e7d6c5b4a39281706f5e4":  true,
+		"X-Api-Key-Id: 9f8e7d6c5b4a39281706f5e4": false,
+		"X-Tenant: 9f8e7d6c5b4a39281706f5e4":     false,
+		"X-Auth-Mode: eu-west-1-production-2024": false,
+		"X-Auth: proxy":                          false,
+		"X-Chaos-Monkey: calm":                   false,
 		"Authorization: ":                        false,
 		"Authorization: Bearer ${TOKEN}":         false,
 		"Authorization: Bearer <token>":          false,
@@ -37,11 +44,8 @@ func TestLiteralCredentialsDetectsSecretsInHeaders(t *testing.T) {
 		"Cookie: lang=en; session=${SESSION_ID}": false,
 	} {
 		name, value, _ := strings.Cut(header, ": ")
-		got := sideeffect.LiteralCredentials(route{}, map[string]string{name: value})
-
-		if (len(got) == 1) != want || want && strings.Contains(got[0].String(), value) {
-			t.Errorf("findings for the header %q = %v, want a finding = %v, and never the header's value in it",
-				header, got, want)
+		if got := headersecret.IsCredential(name, value); got != want {
+			t.Errorf("IsCredential(%q) = %v, want %v", header, got, want)
 		}
 	}
 }
