@@ -8,8 +8,9 @@ import (
 	"github.com/iapmesh/iapmesh/internal/headersecret"
 )
 
-// withPriorHeaders replaces each placeholder in a refreshed resource's request_headers with the header's value
-// in prior. The mesh shows credentials only to owners, and a viewer's plan must not report them as drift.
+// withPriorHeaders replaces each placeholder in a refreshed resource's request_headers with the header's
+// value in prior. The mesh shows credentials only to owners, and a viewer's plan must not report them as
+// drift.
 func withPriorHeaders(now, prior tftypes.Value) tftypes.Value {
 	field := tftypes.NewAttributePath().WithAttributeName("request_headers")
 	headers, priorHeaders := valueAt(now, field), valueAt(prior, field)

@@ -23,7 +23,8 @@ func TestRefreshTreatsPlaceholderAsUnchanged(t *testing.T) {
 		if got := withPriorHeaders(seen, applied); !got.Equal(value(t, "Route", route("s3cr3t", tenant))) {
 			t.Errorf("iapmesh_route with the tenant %s = %v, want the token from the state", tenant, got)
 		}
-		if _, same, err := kinds.refresh(must.Get(documentOf("Route", seen)), inConfig); err != nil || same != want {
+		_, same, err := kinds.refresh(must.Get(documentOf("Route", seen)), inConfig)
+		if err != nil || same != want {
 			t.Errorf("iapmesh_config with the tenant %s: unchanged = %v, %v; want %v", tenant, same, err, want)
 		}
 	}

@@ -213,7 +213,8 @@ func TestZeroGuardIsRefusedInConfigurationButReadFromState(t *testing.T) {
 	const group = `{"name": "root", "requesters": ["a/b"], "approvers": ["a/c"], "max": "1h"`
 	zero := value(t, "TemporaryGroup", group+`, "approver_mfa": "0s"}`)
 
-	if _, err := documentOf("TemporaryGroup", zero); err == nil || !strings.Contains(err.Error(), "without MFA") {
+	_, err := documentOf("TemporaryGroup", zero)
+	if err == nil || !strings.Contains(err.Error(), "without MFA") {
 		t.Errorf("configuration: error = %v, want a refusal", err)
 	}
 

@@ -156,7 +156,8 @@ func configPlans(m listMesh) {
 
 	t.Log("request headers stay out of the plan and the state")
 	harness.WriteFile(t, file, wikiFile+"---\n{kind: Route, name: api, hosts: [api.example.com], request_headers: "+
-		"{X-Key: s3cret}, tags: {accept: literal_secret}, upstreams: [{url: 'http://"+harness.FreeAddress(t)+"'}]}")
+		"{X-Key: s3cret}, tags: {accept: literal_secret}, "+
+		"upstreams: [{url: 'http://"+harness.FreeAddress(t)+"'}]}")
 	tf.run("apply -auto-approve", `X-Key = "(hidden, SHA-256 `)
 	tf.run("plan -detailed-exitcode", "No changes")
 	harness.Says(&m.CommandLine, false, "s3cret", "get", "route", "api", "-o", "yaml")

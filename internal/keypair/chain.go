@@ -68,8 +68,8 @@ func (c Chain) Problem(now time.Time) string {
 }
 
 // SignerProblem explains why the chain has no member that signed the certificate and is valid at time now. It
-// returns "" if there is such a member, and for a certificate without CAs, which a root may have signed. Other
-// members, such as an expired cross-signature, do not matter, because clients ignore them.
+// returns "" if there is such a member, and for a certificate without CAs, which a root may have signed.
+// Other members, such as an expired cross-signature, do not matter, because clients ignore them.
 func (c Chain) SignerProblem(now time.Time) string {
 	isValid := func(ca *x509.Certificate) bool { return validityProblem(ca, now) == "" }
 	switch {

@@ -268,8 +268,9 @@ func TestApplyReportsCommitFailuresByKind(t *testing.T) {
 func TestApplyRefusesZeroGuardInJSON(t *testing.T) {
 	t.Parallel()
 	w := startRegions(t)
-	spec := `{"kind": "Route", "name": "a", "hosts": ["a.test"], "answer": {"status": 200}, "max_staleness": "0m"}`
-	req := &iapmeshv1.ApplyRequest{Resources: []*iapmeshv1.Resource{{Kind: "Route", Name: "a", Spec: []byte(spec)}}}
+	spec := `{"kind": "Route", "name": "a", "hosts": ["a.test"], "max_staleness": "0m"}`
+	req := &iapmeshv1.ApplyRequest{
+		Resources: []*iapmeshv1.Resource{{Kind: "Route", Name: "a", Spec: []byte(spec)}}}
 
 	wantKind(t, "apply", errOf2(w.Apply(t.Context(), "admin/ana", req)), fault.Invalid, "max_staleness: zero")
 }

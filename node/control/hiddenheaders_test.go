@@ -58,7 +58,8 @@ func TestPlaceholderStandsForStoredCredential(t *testing.T) {
 
 	exported := routeWithToken(headersecret.Placeholder)
 	name := w.ownerApplies(strings.Replace(exported, "tags:", "title: Edited, tags:", 1)).Changes[0].Name
-	if route := w.view().Config.Route(name); route.Title != "Edited" || route.RequestHeaders["X-Token"] != "s3cr3t" {
+	route := w.view().Config.Route(name)
+	if route.Title != "Edited" || route.RequestHeaders["X-Token"] != "s3cr3t" {
 		t.Errorf("after an owner applied the edited export: route = %+v, want the new title and the token", route)
 	}
 

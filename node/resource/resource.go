@@ -185,8 +185,8 @@ func FromJSON(ref Ref, spec []byte, source string) (Document, error) {
 	return fromJSON(ref, spec, source, storedText)
 }
 
-// FromRequest is like [FromJSON], for a resource that a caller wants to apply. Like [Parse], it also refuses a
-// zero duration that would turn a check off.
+// FromRequest is like [FromJSON], for a resource that a caller wants to apply. Like [Parse], it also refuses
+// a zero duration that would turn a check off.
 func FromRequest(ref Ref, spec []byte, source string) (Document, error) {
 	return fromJSON(ref, spec, source, newInput)
 }

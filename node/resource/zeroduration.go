@@ -36,16 +36,16 @@ func guardsOf(spec Spec) []guard {
 // omitted marks a guard that a text has not set. No text can produce a negative duration.
 const omitted Duration = -1
 
-// markGuards prepares an empty spec for decoding. Without the mark, a zero and an omitted field would decode to
-// the same value. Unlike a search of the text, this finds every spelling that the decoder accepts.
+// markGuards prepares an empty spec for decoding. Without the mark, a zero and an omitted field would decode
+// to the same value. Unlike a search of the text, this finds every spelling that the decoder accepts.
 func markGuards(spec Spec) {
 	for _, g := range guardsOf(spec) {
 		*g.value = omitted
 	}
 }
 
-// checkGuards removes the marks of markGuards from a decoded spec, and returns an error for each guard that the
-// text set to zero.
+// checkGuards removes the marks of markGuards from a decoded spec, and returns an error for each guard that
+// the text set to zero.
 func checkGuards(spec Spec) error {
 	var errs []error
 	for _, g := range guardsOf(spec) {

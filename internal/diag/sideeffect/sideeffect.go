@@ -1,5 +1,5 @@
-// Package sideeffect identifies the findings that describe side effects of a configuration change. The leader,
-// the CLI and the Terraform provider share it.
+// Package sideeffect identifies the findings that describe side effects of a configuration change. The
+// leader, the CLI and the Terraform provider share it.
 package sideeffect
 
 import (

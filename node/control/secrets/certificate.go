@@ -13,8 +13,8 @@ import (
 // LostHosts returns the hosts that would have no certificate if a secret had the given value, or were deleted
 // if value is nil.
 func (s *Service) LostHosts(t *txn.Tx, secret Name, value []byte) []string {
-	return coverage.SecretChange{Before: t.View, Group: secret.Group, Name: secret.Name, Value: value, Now: t.Now,
-		Secrets: s.Member, Files: s.Reports.CertificateFiles}.LostHosts()
+	return coverage.SecretChange{Before: t.View, Group: secret.Group, Name: secret.Name, Value: value,
+		Now: t.Now, Secrets: s.Member, Files: s.Reports.CertificateFiles}.LostHosts()
 }
 
 // checkCertificate refuses a new value of a stored certificate with which browsers could not connect. It runs

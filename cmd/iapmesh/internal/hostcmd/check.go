@@ -155,9 +155,9 @@ func runPreflight(c *cli.Context, file string, config *node.Config) (errs []erro
 	return append(errs, fault.List(config.Check())...), pending
 }
 
-// checkCertificates returns an error for each certificate of a new node whose chain does not belong to it. For
-// an existing node, and for an expired certificate, it only warns: the systemd unit runs this command first, and
-// a node that does not start would take its other hosts down too.
+// checkCertificates returns an error for each certificate of a new node whose chain does not belong to it.
+// For an existing node, and for an expired certificate, it only warns: the systemd unit runs this command
+// first, and a node that does not start would take its other hosts down too.
 func checkCertificates(c *cli.Context, config *node.Config) (errs []error) {
 	_, err := identity.ReadPublic(config.DataDir)
 	isNew, now := fault.Is(err, fault.NotFound), time.Now()

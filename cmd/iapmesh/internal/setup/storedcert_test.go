@@ -111,7 +111,8 @@ func TestCertificateWithWrongChainIsRefused(t *testing.T) {
 
 	in := newInterview(&strings.Builder{})
 	in.Ask = nil
-	if _, err := in.Complete(t.Context(), &p); err == nil || !strings.Contains(err.Error(), "in its chain signed it") {
+	_, err := in.Complete(t.Context(), &p)
+	if err == nil || !strings.Contains(err.Error(), "in its chain signed it") {
 		t.Errorf("error = %v, want a refusal of the chain", err)
 	}
 }

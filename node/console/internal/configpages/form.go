@@ -280,8 +280,8 @@ func proposalOf(r *web.Request, next string, notes []string, specs ...resource.S
 	return proposal{file: file, bases: basesOf(r, refs...), next: next, notes: notes}, err
 }
 
-// headerVisibility returns which values of request_headers the session may see. Pages that are built from this
-// node's view must apply it themselves, because the view has every value.
+// headerVisibility returns which values of request_headers the session may see. Pages that are built from
+// this node's view must apply it themselves, because the view has every value.
 func headerVisibility(r *web.Request) headersecret.Visibility {
 	switch {
 	case r.HasRole(keyring.Owner):

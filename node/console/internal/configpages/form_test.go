@@ -60,8 +60,8 @@ func TestFormsShowCredentialOnlyToOwners(t *testing.T) {
  upstreams: [{url: "http://a"}], request_headers: {X-Token: s3cr3t}}`)))
 
 	for _, role := range []keyring.AdminRole{keyring.Viewer, keyring.Operator, keyring.Owner} {
-		r := &web.Request{Request: httptest.NewRequest(http.MethodGet, "/", nil), Session: &session.Session{Role: role},
-			View: &state.View{Config: must.Get(resource.Compile(docs, nil))}}
+		r := &web.Request{Request: httptest.NewRequest(http.MethodGet, "/", nil),
+			Session: &session.Session{Role: role}, View: &state.View{Config: must.Get(resource.Compile(docs, nil))}}
 		r.SetPathValue("kind", "Route")
 		r.SetPathValue("name", "logs")
 

@@ -117,7 +117,8 @@ func groupProxies(
 // uncovered returns the hosts for which the proxies have no certificate under a configuration.
 func (p *proxies) uncovered(config *resource.Configuration, stored *Stored) []Host {
 	extentOf := p.coverage(config, stored)
-	return slices.DeleteFunc(Hosts(config, p.selector), func(h Host) bool { return extentOf(h.Name) > notCovered })
+	return slices.DeleteFunc(Hosts(config, p.selector),
+		func(h Host) bool { return extentOf(h.Name) > notCovered })
 }
 
 // extent says how much of a host the certificates cover.
