@@ -9,7 +9,7 @@ exclude_docs: |
   testdata/
 extra_javascript: [search.js]
 hooks: [tools/docs/repository.py, tools/docs/commands.py, tools/docs/api.py]
-watch: [README.md, SECURITY.md, CONTRIBUTING.md, deploy, proto]
+watch: [README.md, CHANGELOG.md, SECURITY.md, CONTRIBUTING.md, deploy, proto]
 
 validation:
   omitted_files: warn
@@ -135,6 +135,7 @@ nav:
       - diagnostics.md
       - metrics.md
       - limits.md
+      - CHANGELOG.md
       - upgrading-older.md
       - performance.md
       - compliance.md
