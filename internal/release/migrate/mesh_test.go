@@ -68,6 +68,9 @@ func newMesh(s *sample) *mesh {
 		if port, ok := s.Ports[name]; ok {
 			c.Advertise.Mesh = fmt.Sprint("127.0.0.1:", port)
 		}
+		if roles[0] == "control" {
+			c.Store = s.store
+		}
 		if roles[0] == "proxy" {
 			c.Listen.Proxy, c.TLS.Certificates = next(), []node.CertificateFiles{{CertFile: cert, KeyFile: key}}
 			c.Join = node.Join{Addresses: []string{fmt.Sprint("127.0.0.1:", s.Ports["c1"])},
@@ -196,6 +199,39 @@ func (m *mesh) askAs(p *profile.Profile, what string, f profile.Func, names ...s
 	})
 }
 
+// startAndCheck starts the sample's nodes and a new proxy, p2, and checks that they carry on where the
+// sample's mesh stopped.
+func (m *mesh) startAndCheck() {
+	m.t.Helper()
+	control := []string{"c1", "c2", "c3"}
+
+	m.start("p1")
+	m.checkSessions("p1") // no control node runs yet, so p1 uses its own copy of the state
+	m.checkSignInTime()
+
+	m.start(control...)
+	m.ask("renew the administrator", m.renewAdmin, control...)
+	m.start("p2")
+	m.checkSessions("p2") // p2 has joined with the sample's key
+	if m.format >= 5 {
+		m.checkOutboxIsDelivered(control)
+		m.checkAdminSessions()
+		m.checkJobToken("job.jwt", http.StatusOK)
+	}
+	if m.format >= 6 {
+		m.checkEditorSession(control)
+		m.checkJobToken("team-job.jwt", http.StatusUnauthorized) // its rule has admin_only
+	}
+	if m.format >= 7 {
+		m.checkRetry(control)
+		m.checkSnapshotTime(control)
+		m.checkSignedRevocationIsCommitted()
+	}
+
+	m.checkAuditLog(control)
+	m.checkHistory(control)
+}
+
 func TestNodesStartFromSampleDataDirectories(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
@@ -210,31 +246,7 @@ func TestNodesStartFromSampleDataDirectories(t *testing.T) {
 		}
 
 		m := newMesh(s)
-		m.start("p1")
-		m.checkSessions("p1") // no control node runs yet, so p1 uses its own copy of the state
-		s.checkSignInTime()
-
-		m.start(control...)
-		m.ask("renew the administrator", m.renewAdmin, control...)
-		m.start("p2")
-		m.checkSessions("p2") // p2 has joined with the sample's key
-		if s.format >= 5 {
-			m.checkOutboxIsDelivered(control)
-			m.checkAdminSessions()
-			m.checkJobToken("job.jwt", http.StatusOK)
-		}
-		if s.format >= 6 {
-			m.checkEditorSession(control)
-			m.checkJobToken("team-job.jwt", http.StatusUnauthorized) // its rule has admin_only
-		}
-		if s.format >= 7 {
-			m.checkRetry(control)
-			m.checkSnapshotTime(control)
-			m.checkSignedRevocationIsCommitted()
-		}
-
-		m.checkAuditLog(control)
-		m.checkHistory(control)
+		m.startAndCheck()
 		if s.format == 1 {
 			m.eventually("a new Raft snapshot exists, which 0.1 cannot read", func() error {
 				if slices.Equal(snapshots, must.Get(filepath.Glob(s.path("c2/raft/snapshots/*[0-9]/state.bin")))) {

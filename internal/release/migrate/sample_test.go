@@ -42,6 +42,7 @@ type sample struct {
 
 	t        *testing.T
 	format   int
+	store    node.Store // zero for Raft
 	dir      string
 	unpacked time.Time
 }
@@ -60,16 +61,23 @@ func eachFormat(t *testing.T, nodes []string, test func(*testing.T, *sample)) {
 func TestNewestReleaseHasMigrationTestData(t *testing.T) {
 	t.Parallel()
 	minor := strings.Split(version.PreviousRelease, ".")[1]
-	if _, err := os.Stat("testdata/format" + minor + ".zip"); err != nil {
-		t.Errorf("add a sample of %s, as testdata/README.md describes: %v", version.PreviousRelease, err)
+	for _, kind := range []string{"format", "etcd"} {
+		if _, err := os.Stat("testdata/" + kind + minor + ".zip"); err != nil {
+			t.Errorf("add a sample of %s, as testdata/README.md describes: %v", version.PreviousRelease, err)
+		}
 	}
 }
 
-// unpack unpacks a sample with the data directories of some nodes.
+// unpack unpacks a sample from Raft with the data directories of some nodes.
 func unpack(t *testing.T, format int, nodes ...string) *sample {
 	t.Helper()
+	return unpackArchive(t, "format", format, nodes)
+}
+
+func unpackArchive(t *testing.T, kind string, format int, nodes []string) *sample {
+	t.Helper()
 	s := &sample{t: t, format: format, dir: t.TempDir()}
-	archive := must.Get(zip.OpenReader(fmt.Sprintf("testdata/format%d.zip", format)))
+	archive := must.Get(zip.OpenReader(fmt.Sprintf("testdata/%s%d.zip", kind, format)))
 	defer archive.Close()
 
 	for _, f := range archive.File {
@@ -131,9 +139,13 @@ func (s *sample) engine(name string) raftstore.Config {
 	return raftstore.Config{Dir: id.Path(node.RaftDir), NodeID: id.NodeID, Seal: id.Sealer}
 }
 
-// stored reads the state of a stopped control node from its disk.
+// stored reads the state of a stopped control node from its disk, or from etcd.
 func (s *sample) stored(name string) ([]store.Entry, store.Revision) {
 	s.t.Helper()
+	if s.store.IsEtcd() {
+		return s.storedInEtcd(name)
+	}
+
 	entries, at, err := raftstore.Read(s.t.Context(), s.engine(name))
 	check(s.t, err)
 	return entries, at
@@ -167,6 +179,9 @@ func (s *sample) checkMigratedState(entries []store.Entry, at store.Revision, m 
 	}
 	if s.format >= 6 {
 		s.checkFeaturesOf06(v)
+	}
+	if s.format >= 8 {
+		s.checkFeaturesOf08(v, m)
 	}
 
 	if r := v.Keyring.Revocations[keyring.RevokeSubject]["idp/bob"]; r == nil || !r.Block || r.Reason != "left" {

@@ -1,7 +1,7 @@
 // Command generate runs a small mesh of a released program, and packs what it stored into a sample. See
 // README.md in the folder above.
 //
-//	go run ./generate FORMAT PROGRAM EAGER-PROGRAM
+//	go run ./generate [-etcd] FORMAT PROGRAM EAGER-PROGRAM
 package main
 
 import (
@@ -10,6 +10,7 @@ import (
 	"context"
 	"crypto/tls"
 	"encoding/json"
+	"flag"
 	"fmt"
 	"io"
 	"log"
@@ -42,6 +43,7 @@ var ports = map[string]int{"c1": 27001, "c2": 27002, "c3": 27003, "p1": 27004}
 
 type mesh struct {
 	format, program  string
+	etcd             bool   // whether the state is in etcd instead of Raft
 	dir              string // becomes the sample
 	running          map[string]*exec.Cmd
 	issuer           string // of the identity provider
@@ -51,15 +53,22 @@ type mesh struct {
 }
 
 func main() {
-	if len(os.Args) != 4 {
-		log.Fatal("usage: generate FORMAT PROGRAM EAGER-PROGRAM")
+	etcd := flag.Bool("etcd", false, "store the state in etcd, and write etcdFORMAT.zip")
+	flag.Parse()
+	if flag.NArg() != 3 {
+		log.Fatal("usage: generate [-etcd] FORMAT PROGRAM EAGER-PROGRAM")
 	}
-	m := &mesh{format: os.Args[1], program: os.Args[3], dir: must(os.MkdirTemp("", "sample")),
+
+	m := &mesh{format: flag.Arg(0), program: flag.Arg(2), etcd: *etcd, dir: must(os.MkdirTemp("", "sample")),
 		running: map[string]*exec.Cmd{}}
 	other := must(os.MkdirTemp("", "sample-tls"))
 	defer os.RemoveAll(m.dir)
 	defer os.RemoveAll(other)
-	defer m.stop("p1", "c3", "c2", "c1")
+	defer m.stop("p1", "c3", "c2", "c1", "etcd")
+
+	if m.etcd {
+		m.startEtcd(other)
+	}
 
 	root := must(ca.Open(other, "sample.test", "localhost", "127.0.0.1"))
 	cert, key, err := root.WriteLeaf(other, "users", app, signIn, deviceHost, managedApp, consoleHost)
@@ -68,7 +77,10 @@ func main() {
 	m.cli("init --config c1.yaml --trust-domain mesh.example.com --bootstrap-key-file bootstrap.key",
 		"--profile-out admin.json")
 	m.start("c1", "c2", "c3", "p1")
-	until("three voters", func() bool { return m.voters() == 3 })
+	until("three voters", func() bool { return m.etcd || m.voters() == 3 })
+	if m.since08() {
+		m.storeCertificate(root, other)
+	}
 	m.apply(root)
 	m.cli("key issue --name edge --grant proxy --max-uses 5 --key-out edge.key")
 	m.cli(m.either("nodes", "node"), "quarantine p1 --reason test")
@@ -79,11 +91,12 @@ func main() {
 		m.useFeatures(root)
 	}
 	until("Raft snapshots", func() bool {
-		return len(must(filepath.Glob(filepath.Join(m.dir, "c?/raft/snapshots/*[0-9]/state.bin")))) >= 3
+		snapshots := must(filepath.Glob(filepath.Join(m.dir, "c?/raft/snapshots/*[0-9]/state.bin")))
+		return m.etcd || len(snapshots) >= 3
 	})
 	m.stop("p1", "c3", "c2", "c1")
 
-	m.program = os.Args[2] // what follows is in the logs behind the snapshots
+	m.program = flag.Arg(1) // what follows is in the logs behind the snapshots
 	m.start("c1", "c2", "c3", "p1")
 	ana, bob := browser(root, "ana"), browser(root, "bob")
 	cookies := map[string]string{"ana": cookie(ana, app), "ana-sign-in": cookie(ana, signIn),
@@ -120,6 +133,9 @@ func main() {
 	}
 	m.stop("p1", "c3", "c2")
 
+	if m.etcd {
+		m.dumpEtcd()
+	}
 	m.write("sample.json", string(must(json.MarshalIndent(struct {
 		Time    time.Time         `json:"time"`
 		Cookies map[string]string `json:"cookies"`
@@ -143,6 +159,9 @@ func (m *mesh) configureNodes(cert, key string) {
 		}
 		if name == "c2" && m.since05() {
 			text += "  console: 127.0.0.1:" + consolePort + "\n" + certificates
+		}
+		if name != "p1" && m.etcd {
+			text += "store: {engine: etcd, endpoints: ['" + etcdClients + "']}\n"
 		}
 		if name != "c1" {
 			text += fmt.Sprintf("join: {addresses: ['127.0.0.1:%d'], key: {file: bootstrap.key}}\n", ports["c1"])
@@ -298,7 +317,12 @@ func (m *mesh) pack() {
 		"bootstrap.key"} {
 		check(os.Remove(filepath.Join(m.dir, name)))
 	}
-	f := must(os.Create("format" + m.format + ".zip"))
+
+	name := "format"
+	if m.etcd {
+		name = "etcd"
+	}
+	f := must(os.Create(name + m.format + ".zip"))
 	w := zip.NewWriter(f)
 	w.RegisterCompressor(zip.Deflate,
 		func(out io.Writer) (io.WriteCloser, error) { return flate.NewWriter(out, flate.BestCompression) })
