@@ -8,6 +8,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/diag/legacy"
+	"github.com/iapmesh/iapmesh/internal/diag/wording"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/text/names"
 )
@@ -84,7 +85,7 @@ func RecoveredAdmin(name string, pub ed25519.PublicKey, on *Node, now time.Time)
 		return Admin{}, fault.New(fault.Denied, "node %s is not a trusted control node", on.Name)
 	}
 	a, err := NewAdmin(name, Owner, pub, now)
-	a.Reason = "recovered on control node " + on.Name
+	a.Reason = wording.RecoveredOn + on.Name
 	return a, err
 }
 

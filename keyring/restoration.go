@@ -13,6 +13,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/diag/legacy"
+	"github.com/iapmesh/iapmesh/internal/diag/wording"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/revision"
 )
@@ -267,7 +268,7 @@ type HeldNode struct {
 
 // Reason returns the reason recorded on keys and nodes that are held back until the restore is confirmed.
 func (r *Restoration) Reason() string {
-	return fmt.Sprintf("restored under epoch %d: an administrator must confirm it", r.Statement.NewEpoch)
+	return fmt.Sprint(wording.RestoredUnder, r.Statement.NewEpoch, wording.MustConfirm)
 }
 
 // isHold reports whether the denial is only a quarantine or suspension that a restore imposed while awaiting

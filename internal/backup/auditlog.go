@@ -16,6 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/internal/auditread"
 	"github.com/iapmesh/iapmesh/internal/diag/legacy"
+	"github.com/iapmesh/iapmesh/internal/diag/wording"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/keyname"
 	"github.com/iapmesh/iapmesh/internal/profile"
@@ -140,9 +141,9 @@ func (m denialSet) key(as func(keyring.DenialKind, string) keyring.Denial, d map
 		if d["state"] == string(keyring.KeyPending) { // the successor still needs approval
 			return
 		}
-		out.Reason = keyname.RotatedTo + d["successor"]
+		out.Reason = wording.RotatedTo + d["successor"]
 	case "key.approve":
-		out.Value, out.Reason = d["predecessor"], keyname.RotatedTo+d["key"]
+		out.Value, out.Reason = d["predecessor"], wording.RotatedTo+d["key"]
 	}
 	m.deny(out)
 }

@@ -18,6 +18,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/diag/finding"
 	"github.com/iapmesh/iapmesh/internal/diag/legacy"
+	"github.com/iapmesh/iapmesh/internal/diag/wording"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
@@ -121,7 +122,7 @@ func Reverse(change *iapmeshv1.ConfigChange, reason string) (*Undo, error) {
 	}
 
 	req := &iapmeshv1.ApplyRequest{Base: map[string][]byte{}, Via: ViaUndo,
-		Reason: fmt.Sprintf("undo %s: %s", revisionOf(change), reason)}
+		Reason: fmt.Sprintf("%s%s: %s", wording.Undo, revisionOf(change), reason)}
 	undo := &Undo{Request: req}
 	for _, r := range change.Resources {
 		req.Base[refOf(r)] = r.HashAfter // an empty hash requires that the resource not exist

@@ -49,12 +49,6 @@ func (u Upstreams) Merge(encoded []byte) Upstreams {
 	return u
 }
 
-// Leaders before 0.6 classify a FailingUpstream by these prefixes of its error, instead of by its code.
-const (
-	LoginFailure  = "the mesh cannot log in: "
-	Misconfigured = "it is misconfigured: "
-)
-
 // UpstreamError is the failure of an upstream that is reachable, such as a refused login.
 type UpstreamError struct{ Code, Text string }
 

@@ -1,7 +1,5 @@
 package keyname
 
-// The stored reasons of keys that a restore suspends because of records in the audit log.
-const (
-	RotatedTo = "rotated to " // followed by the successor's ID
-	Excluded  = "held back when a restoration was confirmed"
-)
+// Excluded is the stored reason of a key that a restore suspends because, according to the audit log, an
+// earlier restore held the key back.
+const Excluded = "held back when a restoration was confirmed"

@@ -5,6 +5,7 @@ import (
 
 	"google.golang.org/protobuf/types/known/timestamppb"
 
+	"github.com/iapmesh/iapmesh/internal/diag/wording"
 	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/node/access"
 	"github.com/iapmesh/iapmesh/node/resource"
@@ -71,7 +72,7 @@ func TestSSHFleetIsUnhealthyOnlyForLoginFailures(t *testing.T) {
 		{Server: "a", URL: "ssh://10.0.0.7:22"}, {Server: "b", URL: "ssh://10.0.0.8:22"}}}
 
 	for failure, want := range map[string]string{
-		"no route to host": "unknown", health.LoginFailure + "refused": "failing: logins (on px-1)",
+		"no route to host": "unknown", wording.LoginFailure + "refused": "failing: logins (on px-1)",
 	} {
 		nodes := []*iapmeshv1.NodeStatus{{Live: true,
 			Node: &iapmeshv1.Node{Name: "px-1", Roles: []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY}},

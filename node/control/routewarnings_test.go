@@ -5,8 +5,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/iapmesh/iapmesh/internal/diag/wording"
 	"github.com/iapmesh/iapmesh/internal/feature"
-	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -105,9 +105,9 @@ func TestUpstreamWarningDistinguishesTimeoutFromFailedHTTPCheck(t *testing.T) {
 	w.allNodesReport()
 
 	for failure, want := range map[string]string{
-		"timeout":                       "does not answer near (1 node in total): timeout",
-		health.Misconfigured + "a loop": "fails the HTTP check from near (1 node in total): a loop",
-		health.LoginFailure + "refused": "",
+		"timeout":                        "does not answer near (1 node in total): timeout",
+		wording.Misconfigured + "a loop": "fails the HTTP check from near (1 node in total): a loop",
+		wording.LoginFailure + "refused": "",
 	} {
 		w.Reports.Set(near.id(), &iapmeshv1.NodeReport{
 			FailingUpstreams: []*iapmeshv1.FailingUpstream{{Route: "echo", Upstream: "unix:/a", Error: failure}}})

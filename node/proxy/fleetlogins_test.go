@@ -18,6 +18,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/diag"
+	"github.com/iapmesh/iapmesh/internal/diag/wording"
 	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -142,7 +143,7 @@ func TestWarningIsRaisedWhenSSHFleetDoesNotTrustCA(t *testing.T) {
 
 		f.clockOffset.Store(int64(15 * time.Second))
 		failing := f.proxy.FailingUpstreams()
-		if len(failing) != 1 || !strings.HasPrefix(failing[0].Err.Error(), health.LoginFailure) ||
+		if len(failing) != 1 || !strings.HasPrefix(failing[0].Err.Error(), wording.LoginFailure) ||
 			health.UpstreamCode(failing[0].Err) != diag.WarnUpstreamLogin {
 			t.Errorf("servers %v: failing upstreams = %v, want one login failure", names, failing)
 		}

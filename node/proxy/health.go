@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/diag"
+	"github.com/iapmesh/iapmesh/internal/diag/wording"
 	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/internal/gateway/probe"
@@ -85,7 +86,7 @@ func (rp *routePlan) statusOf(u *upstream.Upstream, logins []probe.Failing) upst
 		f := rp.http.Failure(u.Name)
 		failure = upstream.Failure(f.Reportable())
 		if healthcheck.IsMisconfigured(f.Err) {
-			failure = codedFailure(diag.WarnUpstreamMisconfigured, health.Misconfigured+f.Err.Error(), f.Since)
+			failure = codedFailure(diag.WarnUpstreamMisconfigured, wording.Misconfigured+f.Err.Error(), f.Since)
 		}
 	}
 	for _, l := range logins {
@@ -99,7 +100,7 @@ func (rp *routePlan) statusOf(u *upstream.Upstream, logins []probe.Failing) upst
 }
 
 func loginFailure(l probe.Failing) upstream.Failure {
-	return codedFailure(diag.WarnUpstreamLogin, health.LoginFailure+l.Cause, l.Since)
+	return codedFailure(diag.WarnUpstreamLogin, wording.LoginFailure+l.Cause, l.Since)
 }
 
 func codedFailure(code, text string, since time.Time) upstream.Failure {

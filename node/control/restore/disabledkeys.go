@@ -7,16 +7,13 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/diag/legacy"
+	"github.com/iapmesh/iapmesh/internal/diag/wording"
 	"github.com/iapmesh/iapmesh/internal/keyname"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
-
-// suspendedAgain is the prefix of the reason stored for a key that was suspended in the snapshot and resumed
-// later. It is followed by the snapshot's reason.
-const suspendedAgain = "suspended again by a restore: "
 
 // markSuspendedAgain updates the reason of each active key that the plan suspends because it was suspended in
 // the snapshot. Otherwise it would look as if an administrator still wanted the key suspended.
@@ -25,7 +22,7 @@ func markSuspendedAgain(present, snapshot, planned map[string]*keyring.Key) {
 		wasResumed := old.State == keyring.KeySuspended &&
 			present[id] != nil && present[id].State == keyring.KeyActive
 		if k := planned[id]; wasResumed && k.State == old.State && k.Reason == old.Reason {
-			k.Reason = phrase.Clip(suspendedAgain+old.Reason, keyring.MaxReason-len("…"))
+			k.Reason = phrase.Clip(wording.SuspendedAgain+old.Reason, keyring.MaxReason-len("…"))
 		}
 	}
 }

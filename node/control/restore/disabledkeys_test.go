@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/iapmesh/iapmesh/internal/diag/wording"
 	"github.com/iapmesh/iapmesh/internal/keyname"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -15,7 +16,7 @@ import (
 func TestWarningSuggestsResumingOrRevokingKeyDisabledByRestore(t *testing.T) {
 	t.Parallel()
 	const resume, replace = "iapmesh suspend key k --undo", "iapmesh revoke key k --cascade keep"
-	const rotated = keyname.RotatedTo + "abcdefghijklmnop"
+	const rotated = wording.RotatedTo + "abcdefghijklmnop"
 	now := time.Now()
 	earlier := keyring.Restoration{Statement: keyring.RestorationStatement{NewEpoch: 2}}
 	newer := earlier.Unlisted()
@@ -26,7 +27,7 @@ func TestWarningSuggestsResumingOrRevokingKeyDisabledByRestore(t *testing.T) {
 		want   string
 	}{
 		"newer than the snapshot":  {reason: newer, want: resume},
-		"resumed after it":         {reason: suspendedAgain + "audit", want: resume},
+		"resumed after it":         {reason: wording.SuspendedAgain + "audit", want: resume},
 		"successor lost":           {reason: rotated, want: replace},
 		"excluded":                 {reason: earlier.HeldByRestore(), want: replace},
 		"excluded, by the log":     {reason: keyname.Excluded, want: replace},

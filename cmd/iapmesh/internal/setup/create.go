@@ -11,6 +11,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/atomicfile"
 	"github.com/iapmesh/iapmesh/internal/confighistory"
+	"github.com/iapmesh/iapmesh/internal/diag/wording"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/profile"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -176,7 +177,7 @@ func (p *Plan) configure(ctx context.Context, admin profile.Profile) error {
 		}
 	}
 
-	request := &iapmeshv1.ApplyRequest{Reason: "iapmesh setup", Via: confighistory.ViaSetup}
+	request := &iapmeshv1.ApplyRequest{Reason: wording.Setup, Via: confighistory.ViaSetup}
 	for _, d := range docs {
 		request.Resources = append(request.Resources,
 			&iapmeshv1.Resource{Kind: d.Ref().Kind, Name: d.Ref().Name, Spec: d.JSON, Source: d.Source})
