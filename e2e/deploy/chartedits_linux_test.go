@@ -12,7 +12,7 @@ const proxyOnlyValues = chartValues + "roles: [proxy]\njoin: {addresses: ['contr
 // chartWithSharedConfigMap returns the directory of chart 0.7, the last one whose pods mount a ConfigMap.
 func chartWithSharedConfigMap(k *harness.KubeCluster) string {
 	k.T.Helper()
-	return filepath.Join(harness.Released(k.T), "../../src", chart)
+	return filepath.Join(harness.DeployFilesOf07(k.T), chart)
 }
 
 func chartKeepsConfigOfOldPods(k *harness.KubeCluster) {

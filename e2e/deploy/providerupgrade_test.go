@@ -92,6 +92,11 @@ func releasedStateHasEmptyPlan(t *testing.T, program string) {
 	released.run("import iapmesh_settings.mesh mesh")
 	released.run("apply -auto-approve", "Provider development overrides", "added, 1 changed")
 	released.run("plan -detailed-exitcode", "No changes")
+	if release := os.Getenv("IAPMESH_NEW_RELEASE"); release != "" { // see docs/contributing/releasing.md
+		state := must.Get(os.ReadFile(filepath.Join(current.dir, "terraform.tfstate")))
+		harness.WriteFile(t, filepath.Join(providerDir, "testdata", "state-"+release+".json"), string(state))
+	}
+
 	current.run("init", "Installed iapmesh/iapmesh")
 	current.run("plan -detailed-exitcode", "No changes")
 }

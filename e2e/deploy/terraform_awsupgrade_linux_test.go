@@ -1,7 +1,6 @@
 package deploy_test
 
 import (
-	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
@@ -24,7 +23,7 @@ func TestReleaseEditsAWSMeshAfterModuleUpgrade(t *testing.T) {
 	a := newMotoAccount(t)
 	must.Do(t, harness.Exec("cp", "testdata/aws-edits.tf", "testdata/aws-edits-network.tf", a.dir))
 
-	a.useModules(t, filepath.Join(filepath.Dir(harness.Released(t)), "../src"))
+	a.useModules(t, harness.DeployFilesOf07(t))
 	a.applyEdit(t, awsEdit{})
 	a.useModules(t, "..")
 

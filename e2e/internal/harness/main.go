@@ -92,8 +92,24 @@ func Released(t *testing.T) string {
 	return releaseIn(t, "IAPMESH_RELEASED")
 }
 
-// Release02 returns the binary of 0.2, the oldest release whose programs and Terraform states must keep
-// working.
+// DeployFilesOf07 returns a directory that contains deploy/ of release 0.7, for tests that need that
+// release's chart or modules but not its program.
+func DeployFilesOf07(t *testing.T) string {
+	t.Helper()
+	const commit = "52877b5f1152043db0ef0c236859bd833b0e882f"
+	dir := t.TempDir()
+	archive := filepath.Join(dir, "deploy.tar")
+
+	if err := Exec("git", "-C", "..", "archive", "-o", archive, commit, "deploy"); err != nil {
+		Lacks(t, "a full git clone with commit "+commit+": "+err.Error())
+	}
+	if err := Exec("tar", "-C", dir, "-xf", archive); err != nil {
+		t.Fatal(err)
+	}
+	return dir
+}
+
+// Release02 returns the binary of 0.2, the oldest release that tests run.
 func Release02(t *testing.T) string {
 	t.Helper()
 	return releaseIn(t, "IAPMESH_RELEASE_02")
