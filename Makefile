@@ -473,10 +473,12 @@ check-proto: $(TOOLS)/.tools
 	@$(TOOLS)/buf lint
 
 .PHONY: check-release
-check-release: $(TOOLS)/.tools ## fail on a breaking change since the latest release, or if a Go name is exported without a reason
+check-release: build $(TOOLS)/.tools ## fail if something that the latest release documented no longer works, unless CHANGELOG.md announces it
 	@released=$$(tools/released.sh) || exit; status=0; \
 		$(TOOLS)/buf breaking --against "$$released/src" && echo 'RPCs and messages: compatible' || status=1; \
-		go run ./internal/release/surface/compare "$$released" $(TOOLS)/apidiff && exit $$status
+		PATH="$(CURDIR)/$(TOOLS):$$PATH" IAPMESH_RELEASED=$$released/bin/iapmesh IAPMESH_BIN=$(CURDIR)/bin/iapmesh \
+			go test -vet=off -count=1 -run '^Test(PreviousRelease|ConfigExamplesFrom)' $(ARGS) \
+			./cmd/iapmesh ./docs ./internal/testkit/previous ./e2e && exit $$status
 
 # Omits the cloud SDKs, which take most of the compile time. `make e2e-apps` tests the full binary.
 .PHONY: check-windows

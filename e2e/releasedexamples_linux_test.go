@@ -12,10 +12,15 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/internal/testkit/previous"
 	"github.com/iapmesh/iapmesh/node"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/policy"
 )
+
+// oldestManual is the first release whose manual must keep working. See "Compatibility" in CONTRIBUTING.md.
+const oldestManual = "0.8"
 
 // Configuration that the manual's examples assume the reader already has.
 const (
@@ -30,10 +35,13 @@ const (
 var (
 	releaseLine = regexp.MustCompile(`(?m)^([0-9.]+) ([0-9a-f]{40})$`)
 	yamlExample = regexp.MustCompile("(?ms)^ *```yaml\n(.*?)^ *```$")
+	// heredocExample matches the resources that a shell example writes to a file.
+	heredocExample = regexp.MustCompile(`(?ms)^cat > \S+\.yaml <<'EOF'\n(kind: .*?)^EOF$`)
 )
 
-// TestConfigExamplesFromEveryReleasedManualAreAccepted checks that the current build accepts the configuration examples in the
-// manual of every release.
+// TestConfigExamplesFromEveryReleasedManualAreAccepted applies the configuration examples of each manual,
+// including the current one, to a real leader. The leader reviews them like any change, so the test fails if
+// a correct example is refused as dangerous.
 func TestConfigExamplesFromEveryReleasedManualAreAccepted(t *testing.T) {
 	t.Parallel()
 	if !harness.InOwnNetwork(t) { // The examples name real hosts, which the leader would otherwise contact.
@@ -42,53 +50,46 @@ func TestConfigExamplesFromEveryReleasedManualAreAccepted(t *testing.T) {
 
 	text, err := os.ReadFile("../RELEASES")
 	releases := releaseLine.FindAllStringSubmatch(string(text), -1)
-	if err != nil || len(releases) < 2 {
-		t.Fatalf("releases in RELEASES = %q (error %v), want at least 2", releases, err)
+	first := slices.IndexFunc(releases, func(release []string) bool { return release[1] == oldestManual })
+	if err != nil || first < 0 {
+		t.Fatalf("releases in RELEASES = %q (error %v), want %s among them", releases, err, oldestManual)
 	}
 
-	for _, release := range releases[1:] { // compatibility is promised from 0.2 on
-		t.Run(release[1], func(t *testing.T) {
+	manuals := map[string]fs.FS{"current": os.DirFS("..")}
+	for _, release := range releases[first:] {
+		manuals[release[1]] = manualAt(t, release[2])
+	}
+
+	for name, manual := range manuals {
+		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			m, _ := harness.StartControlNode(t, harness.Binary(t))
 
 			applied := 0
-			for name, page := range manualAt(t, release[2]) {
-				if resources := readExamples(t, name, page); resources != "" {
-					appliesExamples(m, name, resources)
-					applied++
+			for _, pattern := range []string{"README.md", "docs/*.md", "docs/*/*.md"} {
+				for _, page := range must.Get(fs.Glob(manual, pattern)) {
+					resources := readExamples(t, page, string(must.Get(fs.ReadFile(manual, page))))
+					if resources != "" {
+						appliesExamples(m, name+" "+page, resources)
+						applied++
+					}
 				}
 			}
-			if applied < 10 {
-				t.Errorf("only %d pages have resource examples, want at least 10; check that the pattern still matches", applied)
+			if applied < 30 {
+				t.Errorf("only %d pages have resource examples, want at least 30; check that the pattern still matches", applied)
 			}
 		})
 	}
 }
 
-// manualAt returns the pages of the manual at a commit, by file name.
-func manualAt(t *testing.T, commit string) map[string]string {
+// manualAt returns the manual at a commit.
+func manualAt(t *testing.T, commit string) fs.FS {
 	t.Helper()
 	data, err := exec.Command("git", "-C", "..", "archive", "--format=zip", commit, "README.md", "docs").Output()
 	if err != nil {
 		harness.Lacks(t, "a full git clone with commit "+commit+": "+err.Error())
 	}
-	archive, err := zip.NewReader(bytes.NewReader(data), int64(len(data)))
-	if err != nil {
-		t.Fatal(err)
-	}
-
-	pages := map[string]string{}
-	for _, file := range archive.File {
-		if !strings.HasSuffix(file.Name, ".md") {
-			continue
-		}
-		text, err := fs.ReadFile(archive, file.Name)
-		if err != nil {
-			t.Fatal(err)
-		}
-		pages[file.Name] = string(text)
-	}
-	return pages
+	return must.Get(zip.NewReader(bytes.NewReader(data), int64(len(data))))
 }
 
 // readExamples validates a page's examples of node.yaml and of policy tests. It returns all other examples as
@@ -98,7 +99,8 @@ func readExamples(t *testing.T, name, page string) string {
 	complete := strings.NewReplacer("# in node.yaml\n", assumedNode, "# in Settings\n", assumedSettings)
 
 	var resources []string
-	for i, example := range yamlExample.FindAllStringSubmatch(page, -1) {
+	examples := append(yamlExample.FindAllStringSubmatch(page, -1), heredocExample.FindAllStringSubmatch(page, -1)...)
+	for i, example := range examples {
 		var err error
 		switch text := complete.Replace(example[1]); {
 		case strings.HasPrefix(text, "# node.yaml\n"), strings.HasPrefix(text, "name: "):
@@ -144,7 +146,8 @@ func appliesExamples(m *harness.MixedMesh, page, text string) {
 	}
 
 	if _, err := m.Try("apply", "-f", m.Write("examples.yaml", text)); err != nil {
-		m.T.Errorf("apply the examples of %s: %v", page, err)
+		m.T.Logf("apply the examples of %s: %v", page, err)
+		previous.Check(m.T, []string{page + ": the examples are refused"})
 		return
 	}
 

@@ -64,7 +64,6 @@ func withDynamic(typed schema.Schema) schema.Schema {
 }
 
 // listKeys formats keys as a Markdown list for the provider's documentation and for editors.
-// internal/release/surface also parses these lines, to compare them with a release.
 func listKeys(all keys, below string) string {
 	var b strings.Builder
 	for _, name := range slices.Sorted(maps.Keys(all)) {

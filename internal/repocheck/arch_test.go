@@ -11,37 +11,11 @@ import (
 
 const module = "github.com/iapmesh/iapmesh"
 
-// importable lists the packages that other modules can import. Once released, their exported names must
-// stay: `make check` compares them with the newest release. So a new package belongs under internal/,
-// unless it is meant as an API.
-var importable = []string{
-	"audit", "audit/collect", "audit/export", "audit/spool",
-	"client",
-	"cluster/enroll", "cluster/etcdstore", "cluster/gossip", "cluster/leaderclient", "cluster/peer",
-	"cluster/raftstore", "cluster/replica", "cluster/statemap", "cluster/store", "cluster/storetest",
-	"docs",
-	"keyring", "keyring/kms", "keyring/seal",
-	"node", "node/access", "node/acme", "node/assertion", "node/bootstrap", "node/console", "node/control",
-	"node/control/provision", "node/control/restore", "node/control/rollout", "node/control/secrets",
-	"node/control/txn", "node/denial", "node/identity", "node/login", "node/lostcommits", "node/membership",
-	"node/nodetest", "node/page", "node/proxy", "node/resource", "node/rotate", "node/saml",
-	"node/secretstore", "node/service", "node/session", "node/signins", "node/state", "node/tracing",
-	"node/upstream", "node/userclient",
-	"policy",
-	"proto/iapmesh/v1",
-}
-
 func TestSourceTreeFollowsLayeringAndRepositoryRules(t *testing.T) {
 	t.Parallel()
 	tree, err := readTree(repo)
 	if err != nil {
 		t.Fatal(err)
-	}
-
-	for _, dir := range importable {
-		if !tree.isImportable(dir) {
-			t.Errorf("%s is listed in importable, but other modules cannot import it", dir)
-		}
 	}
 
 	layers, err := readLayers(repo)

@@ -2,7 +2,6 @@ package rpctable
 
 import (
 	"fmt"
-	"os"
 	"path"
 	"strings"
 	"testing"
@@ -70,41 +69,4 @@ func TestEveryRPCIsMarkedMutatingUnlessReadOnly(t *testing.T) {
 			t.Errorf("%s: Mutates = %v, want true unless the name marks the RPC as read-only", method, row.Mutates)
 		}
 	}
-}
-
-// Meshes with mixed releases and existing clients depend on the rules of released RPCs.
-func TestRPCRulesMatchRelease06(t *testing.T) {
-	t.Parallel()
-	golden, err := os.ReadFile("testdata/release-0.6.txt")
-	if err != nil {
-		t.Fatal(err)
-	}
-
-	for _, want := range strings.Split(strings.TrimSpace(string(golden)), "\n")[1:] {
-		method, _, _ := strings.Cut(want, " ")
-		row, _ := Of(method)
-		if got := method + describe(row); got != want {
-			t.Errorf("the rules have changed:\n got %s\nwant %s", got, want)
-		}
-	}
-}
-
-// describe formats a row as the golden file does.
-func describe(row Row) (text string) {
-	add := func(applies bool, word string) {
-		if applies {
-			text += " " + word
-		}
-	}
-
-	add(row.Role != "", "role="+string(row.Role))
-	add(row.StoredProfile, "stored-profile")
-	add(row.Editors, "editors")
-	add(row.AnsweredBy == AnyNode, "any-node")
-	add(row.AnsweredBy == ByRequest, "handler-checks-leader")
-	add(row.Nodes, "nodes")
-	add(row.Limit != Limit{}, fmt.Sprintf("limit=%s/%d", row.Limit.Every, row.Limit.Burst))
-	add(row.Private, "private")
-	add(row.Entrance != "", "entrance="+string(row.Entrance))
-	return text
 }
