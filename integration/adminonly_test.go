@@ -37,11 +37,9 @@ func (m *ciMesh) reports(text string) (warnings int, checks []*iapmeshv1.Check) 
 func TestAdminOnlyTokenRuleClearsServiceWarningAndStillAllowsLogin(t *testing.T) {
 	t.Parallel()
 	mesh := startCIMesh(t, "eu-west")
-	mesh.Apply("{kind: Route, name: notes, hosts: [notes.localhost], answer: {status: 200}, " +
-		"identity_providers: [dev], allow: [{authenticated: true}]}")
 	job := mesh.job(mesh.token())
 
-	warnings, checks := mesh.reports("Route/notes")
+	warnings, checks := mesh.reports("lose the access of Service/shop")
 	if warnings != 1 || len(checks) != 1 || checks[0].Result != iapmeshv1.CheckResult_CHECK_RESULT_NOT_CHECKED {
 		t.Errorf("got %d warnings and the checks %v, want one of each and no finding", warnings, checks)
 	}

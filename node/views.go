@@ -194,7 +194,7 @@ func (s *viewSource) sessionAdmin(id string) (control.Administrator, error) {
 		return control.Administrator{}, err
 	}
 	return control.Administrator{Name: session.Subject, Role: role, Email: session.Email,
-		SessionID: session.Id}, err
+		SessionID: session.Id, Job: adminsession.JobOf(view.Config, session)}, err
 }
 
 // adminSessionKey returns the public key with which the holder of a short-lived profile connects to the mesh

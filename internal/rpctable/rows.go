@@ -31,10 +31,11 @@ var table = []struct {
 	method string
 	row    Row
 }{
-	{"ClusterService/GetStatus", Row{Role: keyring.Viewer, AnsweredBy: ByRequest, Nodes: true}},
-	{"ClusterService/WatchStatus", Row{Role: keyring.Viewer, AnsweredBy: ByRequest}},
-	{"ClusterService/ListMembers", Row{Role: keyring.Viewer, AnsweredBy: AnyNode}},
-	{"ClusterService/WatchRollout", Row{Role: keyring.Viewer, Editors: true}},
+	{"ClusterService/GetStatus",
+		Row{Role: keyring.Viewer, AnsweredBy: ByRequest, Nodes: true, PullRequests: true}},
+	{"ClusterService/WatchStatus", Row{Role: keyring.Viewer, AnsweredBy: ByRequest, PullRequests: true}},
+	{"ClusterService/ListMembers", Row{Role: keyring.Viewer, AnsweredBy: AnyNode, PullRequests: true}},
+	{"ClusterService/WatchRollout", Row{Role: keyring.Viewer, Editors: true, PullRequests: true}},
 
 	// Diagnose makes nodes send outbound requests, some of which contain client secrets.
 	{"DoctorService/Diagnose", Row{Role: keyring.Operator, AnsweredBy: AnyNode}},
@@ -42,8 +43,8 @@ var table = []struct {
 
 	// An operator must never obtain a key. Anyone who chooses a provisioning key's successor can join nodes
 	// with it.
-	{"KeyService/ListKeys", Row{Role: keyring.Viewer, AnsweredBy: AnyNode}},
-	{"KeyService/GetKey", Row{Role: keyring.Viewer, AnsweredBy: AnyNode}},
+	{"KeyService/ListKeys", Row{Role: keyring.Viewer, AnsweredBy: AnyNode, PullRequests: true}},
+	{"KeyService/GetKey", Row{Role: keyring.Viewer, AnsweredBy: AnyNode, PullRequests: true}},
 	{"KeyService/IssueKey", Row{Mutates: true, Role: keyring.Owner}},
 	{"KeyService/RotateKey", Row{Mutates: true, Role: keyring.Owner}},
 	{"KeyService/RevokeKey", Row{Mutates: true, Role: keyring.Owner}},
@@ -57,26 +58,27 @@ var table = []struct {
 	{"RotationService/RequestKeyRotation", Row{Mutates: true, Role: keyring.Operator}},
 	{"RotationService/ScheduleKey", Row{Mutates: true, Role: keyring.Owner}},
 
-	{"KeyService/ListSigningKeys", Row{Role: keyring.Viewer}},
+	{"KeyService/ListSigningKeys", Row{Role: keyring.Viewer, PullRequests: true}},
 	{"KeyService/RotateSigningKeys", Row{Mutates: true, Role: keyring.Operator}},
-	{"InternalKeyService/ListAuthorities", Row{Role: keyring.Viewer}},
-	{"InternalKeyService/ListRecipientGroups", Row{Role: keyring.Viewer}},
-	{"InternalKeyService/GetGossipRing", Row{Role: keyring.Viewer}},
+	{"InternalKeyService/ListAuthorities", Row{Role: keyring.Viewer, PullRequests: true}},
+	{"InternalKeyService/ListRecipientGroups", Row{Role: keyring.Viewer, PullRequests: true}},
+	{"InternalKeyService/GetGossipRing", Row{Role: keyring.Viewer, PullRequests: true}},
 	{"InternalKeyService/RotateAuthority", Row{Mutates: true, Role: keyring.Owner}},
 	{"InternalKeyService/RotateRecipientGroup", Row{Mutates: true, Role: keyring.Owner}},
 	{"InternalKeyService/RotateGossipKey", Row{Mutates: true, Role: keyring.Owner}},
-	{"SSHService/GetSSHCA", Row{Role: keyring.Viewer}},
+	{"SSHService/GetSSHCA", Row{Role: keyring.Viewer, PullRequests: true}},
 	{"SSHService/RotateSSHCA", Row{Mutates: true, Role: keyring.Owner}},
 
-	{"ConfigService/GetResources", Row{Role: keyring.Viewer, Editors: true}},
-	{"ConfigService/Apply", Row{Mutates: true, Role: keyring.Owner, Editors: true}},
-	{"ConfigService/DeleteResource", Row{Mutates: true, Role: keyring.Owner, Editors: true}},
+	{"ConfigService/GetResources", Row{Role: keyring.Viewer, Editors: true, PullRequests: true}},
+	{"ConfigService/Apply", Row{Mutates: true, Role: keyring.Owner, Editors: true, PullRequests: true}},
+	{"ConfigService/DeleteResource",
+		Row{Mutates: true, Role: keyring.Owner, Editors: true, PullRequests: true}},
 	{"ConfigService/SetSecret", Row{Mutates: true, Role: keyring.Owner}},
 	{"ConfigService/DeleteSecret", Row{Mutates: true, Role: keyring.Owner}},
 	{"RegionSecretService/SetRegionSecret", Row{Mutates: true, Role: keyring.Owner}},
 	{"RegionSecretService/DeleteRegionSecret", Row{Mutates: true, Role: keyring.Owner}},
-	{"ConfigHistoryService/ListConfigChanges", Row{Role: keyring.Viewer, Editors: true}},
-	{"ConfigHistoryService/GetConfigChange", Row{Role: keyring.Viewer, Editors: true}},
+	{"ConfigHistoryService/ListConfigChanges", Row{Role: keyring.Viewer, Editors: true, PullRequests: true}},
+	{"ConfigHistoryService/GetConfigChange", Row{Role: keyring.Viewer, Editors: true, PullRequests: true}},
 
 	{"RevocationService/ListRevocations", Row{Role: keyring.Viewer, AnsweredBy: AnyNode}},
 	{"RevocationService/LiftRevocation", Row{Mutates: true, Role: keyring.Operator}},
@@ -88,7 +90,8 @@ var table = []struct {
 	{"RevocationService/Deny",
 		Row{Mutates: true, Role: keyring.Viewer, StoredProfile: true, AnsweredBy: AnyNode, Nodes: true}},
 
-	{"AdminService/ListAdmins", Row{Role: keyring.Viewer, Editors: true, AnsweredBy: AnyNode}},
+	{"AdminService/ListAdmins",
+		Row{Role: keyring.Viewer, Editors: true, AnsweredBy: AnyNode, PullRequests: true}},
 	{"AdminService/RevokeAdmin", Row{Mutates: true, Role: keyring.Owner}},
 	// Issuing and renewing profiles requires a stored profile. Otherwise, an administrator with a one-hour
 	// session could use it to obtain a profile that is valid for 90 days. A viewer can renew only their own
@@ -96,16 +99,16 @@ var table = []struct {
 	{"AdminService/IssueAdmin", Row{Mutates: true, Role: keyring.Owner, StoredProfile: true}},
 	{"AdminService/RenewAdmin", Row{Mutates: true, Role: keyring.Viewer, StoredProfile: true}},
 
-	{"NodeService/ListNodes", Row{Role: keyring.Viewer}},
-	{"NodeService/GetNode", Row{Role: keyring.Viewer}},
+	{"NodeService/ListNodes", Row{Role: keyring.Viewer, PullRequests: true}},
+	{"NodeService/GetNode", Row{Role: keyring.Viewer, PullRequests: true}},
 	{"NodeService/QuarantineNode", Row{Mutates: true, Role: keyring.Operator}},
 	{"NodeService/ReleaseNode", Row{Mutates: true, Role: keyring.Operator}},
 	{"NodeService/RemoveNode", Row{Mutates: true, Role: keyring.Owner}},
 	{"NodeService/RebindNode", Row{Mutates: true, Role: keyring.Owner}},
 	// This needs an owner, because an aggregator can read all audit logs.
 	{"NodeRoleService/AddNodeRole", Row{Mutates: true, Role: keyring.Owner}},
-	{"LineageService/GetLineage", Row{Role: keyring.Viewer}},
-	{"LineageService/PreviewNodeRevocation", Row{Role: keyring.Viewer}},
+	{"LineageService/GetLineage", Row{Role: keyring.Viewer, PullRequests: true}},
+	{"LineageService/PreviewNodeRevocation", Row{Role: keyring.Viewer, PullRequests: true}},
 
 	// This needs an owner, because enabling a feature prevents a rollback.
 	{"FeatureService/EnableFeature", Row{Mutates: true, Role: keyring.Owner}},

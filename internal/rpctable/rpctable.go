@@ -27,6 +27,9 @@ type Row struct {
 	// Editors allows the editors of any zone, regardless of their role. The handler must limit what they can
 	// change and see.
 	Editors bool
+	// PullRequests allows a CI job that any pull request can start, if the job has the role. The handler must
+	// not tell such a job about users, their sessions or their requests.
+	PullRequests bool
 	// AnsweredBy specifies whether an administrator's call needs the leader.
 	AnsweredBy Answerer
 

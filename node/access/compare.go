@@ -28,6 +28,7 @@ type comparison struct {
 	bySubject       map[string]*person // caches the results of comparison.known
 	changedServices []string           // subjects of the changed services
 	concernsUsers   bool               // false if only the access of services can change
+	usersHidden     bool               // the caller may not read users or recorded requests
 	effects         map[effectKey]*effect
 	affected        map[affectedKey]*Affected // see indexSenders
 	unproven        map[string]string         // route name to the reason why its comparison is incomplete

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/headersecret"
 	"github.com/iapmesh/iapmesh/internal/identity"
@@ -123,7 +124,7 @@ const (
 // Preview reports who gains and who loses access through the change described by a dry run of Apply. It also
 // re-evaluates the newest recorded requests from the last 30 days for the routes that may be affected. The
 // requests parameter limits their number. If there is no aggregator, the result has a note that the recorded
-// requests are missing.
+// requests are missing. For the job of a pull request, the result omits known users and recorded requests.
 //
 // It returns Conflict if the configuration has changed since the dry run (with delegated zones, only if one
 // of the dry run's resources has changed), and Unavailable if ctx is canceled before all routes are compared.
@@ -164,7 +165,9 @@ func (m *Mesh) Preview(
 	affected, checkAll := c.concerned(c.withoutNeutral(changed, dryRun.Changes, gaps))
 	routes := c.withoutHidden(affected, gaps)
 	c.concernsUsers = slices.ContainsFunc(routes, func(name string) bool { return checkAll[name] })
-	if err := m.loadUsers(ctx, c); err != nil {
+	err = m.loadUsers(ctx, c)
+	c.usersHidden = fault.CodeOf(err) == diag.ErrorRoleRequired
+	if err != nil && !c.usersHidden {
 		return nil, err
 	}
 
@@ -175,7 +178,7 @@ func (m *Mesh) Preview(
 	}
 	if len(routes) > 0 {
 		c.noteUsers()
-		c.explainMethod(requests > 0 && c.replay(ctx, m, routes, requests))
+		c.explainMethod(requests > 0 && !c.usersHidden && c.replay(ctx, m, routes, requests))
 	}
 
 	c.noteGaps(gaps, changed, affected)
@@ -185,7 +188,10 @@ func (m *Mesh) Preview(
 // explainMethod sets the How field, which describes how the result was computed.
 func (c *comparison) explainMethod(replayed bool) {
 	who, users := "the services that change", ""
-	if c.concernsUsers {
+	switch {
+	case c.concernsUsers && c.usersHidden:
+		who = "everyone named in the policies"
+	case c.concernsUsers:
 		who = phrase.Count(c.out.Users, "known user") + " and everyone named in the policies"
 		users = " Known users signed in within the last 30 days, and are evaluated with the groups from their " +
 			"last sign-in."
@@ -195,6 +201,9 @@ func (c *comparison) explainMethod(replayed bool) {
 		"cases, for %s", phrase.Count(c.out.Cases, "test request"), who)
 	if replayed {
 		c.out.How += ", and against " + phrase.Count(c.out.Requests, "recorded request")
+	}
+	if c.usersHidden {
+		users = " Known users and recorded requests are omitted, because the job of a pull request cannot read them."
 	}
 	c.out.How += "." + users
 }

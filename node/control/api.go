@@ -19,6 +19,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/control/provision"
 	"github.com/iapmesh/iapmesh/node/control/secrets"
 	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/internal/admin/adminsession"
 	"github.com/iapmesh/iapmesh/node/internal/admin/callsource"
 	"github.com/iapmesh/iapmesh/node/resource"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -149,6 +150,8 @@ type Administrator struct {
 	Role keyring.AdminRole
 	// Email and SessionID are set only for a console session or a short-lived profile.
 	Email, SessionID string
+	// Job holds the limits of a CI job's session.
+	Job adminsession.Job
 }
 
 // Administrators authenticates and authorizes every call on the admin port. For all but a few calls, it also
@@ -178,10 +181,14 @@ func (a *Administrators) authorize(ctx context.Context, method string, req any) 
 	}
 
 	err = by.Role.Require(neededRole(rules, req), cmp.Or(by.Email, by.Name), actionOf(method))
-	if err != nil && rules.Editors && len(by.zones(a.Controller.Source.Load())) > 0 {
-		return by, nil
+	if err != nil && (!rules.Editors || len(by.zones(a.Controller.Source.Load())) == 0) {
+		return by, cmp.Or(by.Job.Closed, err)
 	}
-	return by, err
+
+	if by.Job.Unreviewed && !rules.PullRequests {
+		return by, adminsession.RefuseUnreviewed(by.Name, actionOf(method))
+	}
+	return by, nil
 }
 
 func (a *Administrators) check(call context.Context, method string, req any) (context.Context, error) {
@@ -207,6 +214,9 @@ func (a *Administrators) check(call context.Context, method string, req any) (co
 	}
 	a.markWithoutLeader(ctx, method)
 	ctx = txn.WithRole(ctx, by.Role)
+	if by.Job.Unreviewed {
+		ctx = txn.WithoutUsers(ctx)
+	}
 	ctx = callsource.With(ctx, by.Name, callsource.Of(call))
 	return txn.WithActor(ctx, audit.Actor{Subject: by.Name, Email: by.Email, SessionID: by.SessionID}), nil
 }

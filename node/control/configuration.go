@@ -300,7 +300,8 @@ func (c *Controller) compile(
 
 	reviewFindings, err := out.config.ReviewContext(ctx, resource.Change{
 		Docs: docs, Known: r.known, Before: v.Config, Now: now, Again: r.again, HiddenGroups: r.hiddenGroups,
-		Changed: func(ref resource.Ref) bool { return old[ref].Hash != next[ref].Hash },
+		Changed:     func(ref resource.Ref) bool { return old[ref].Hash != next[ref].Hash },
+		UsersHidden: !txn.SeesUsers(ctx),
 	})
 	if err != nil {
 		return nil, err
@@ -376,12 +377,12 @@ func endpointFeatures(config *resource.Configuration) []string {
 
 // usersFor returns the known users against which the names in an apply are checked. If they cannot be read,
 // it returns a warning instead of failing, because the apply may be what fixes the problem. It returns no
-// users for editors, because spelling suggestions would reveal them.
+// users for editors and the jobs of pull requests, because spelling suggestions would reveal them.
 func (c *Controller) usersFor(
 	ctx context.Context, set map[resource.Ref]resource.Document, remove ...resource.Ref,
 ) (known []identity.Identity, unchecked finding.List) {
 	removesRoles := slices.ContainsFunc(remove, func(ref resource.Ref) bool { return ref.Kind == "Settings" })
-	if c.KnownUsers == nil || belowViewer(ctx) || len(set) == 0 && !removesRoles {
+	if c.KnownUsers == nil || !txn.SeesUsers(ctx) || len(set) == 0 && !removesRoles {
 		return nil, nil
 	}
 	known, err := c.KnownUsers(ctx)

@@ -28,6 +28,7 @@ func (c *Controller) review(
 		entranceWarnings(v, out.config), loopWarnings(v, out.config, out.changes),
 		signInLoopWarnings(v, out.config, out.changes, now),
 		expiry.OfChanges(out.config, out.changes, now), out.widenings)
+	out.findings = hideBlockedUsers(ctx, out.findings)
 	return out, nil
 }
 

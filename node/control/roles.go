@@ -15,7 +15,7 @@ import (
 // needs an owner and the leader.
 func rulesOf(method string) rpctable.Row {
 	if !strings.HasPrefix(method, "/iapmesh.") { // the gRPC health and reflection services
-		return rpctable.Row{Role: keyring.Viewer, AnsweredBy: rpctable.AnyNode}
+		return rpctable.Row{Role: keyring.Viewer, AnsweredBy: rpctable.AnyNode, PullRequests: true}
 	}
 
 	row, _ := rpctable.Of(method)

@@ -7,10 +7,9 @@ import (
 	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/identity"
-	"github.com/iapmesh/iapmesh/internal/token/claimrule"
 )
 
-// reviewConsole warns about console settings that lock people out, or that let too many CI jobs in.
+// reviewConsole warns about console settings that lock people out.
 func (c *Configuration) reviewConsole(ch Change) (warnings []RuleWarning) {
 	if c.Settings == nil {
 		return nil
@@ -28,15 +27,13 @@ func (c *Configuration) reviewConsole(ch Change) (warnings []RuleWarning) {
 	if ch.Before != nil && ch.Before.Settings != nil {
 		old = ch.Before.Settings.Console.entries()
 	}
-	console := c.Settings.Console
-	for _, text := range slices.Concat(console.entries().warnings(c, ch, old),
-		anyBranchWarnings(c, slices.Concat(console.Owners, console.Operators), "the mesh")) {
+	for _, text := range c.Settings.Console.entries().warnings(c, ch, old) {
 		warnings = append(warnings, RuleWarning{c.Settings.Ref(), "console: " + text})
 	}
 	return warnings
 }
 
-// reviewEditorGroups warns about editors who cannot sign in, and about entries that admit too many callers.
+// reviewEditorGroups warns about editors who cannot sign in, and about entries that look wrong.
 func reviewEditorGroups(c *Configuration, ch Change) (warnings []RuleWarning) {
 	for _, name := range slices.Sorted(maps.Keys(c.DelegatedZones)) {
 		var old, texts []string
@@ -46,7 +43,7 @@ func reviewEditorGroups(c *Configuration, ch Change) (warnings []RuleWarning) {
 
 		switch entries := RoleEntries(c.DelegatedZones[name].Groups); {
 		case c.Settings != nil && c.Settings.Console.CommandLine:
-			texts = append(entries.warnings(c, ch, old), anyBranchWarnings(c, entries, "the zone's routes")...)
+			texts = entries.warnings(c, ch, old)
 		case len(entries) > 0:
 			texts = []string{"editors cannot sign in: set console.command_line to true in Settings"}
 		}
@@ -98,7 +95,7 @@ func (c *Configuration) consoleLockouts(ch Change) (warnings []string) {
 // unprovenConsoleRequirements finds new requirements that no administrator met at their last sign-in. They
 // may be misspelled, or the provider may not support them.
 func (c *Configuration) unprovenConsoleRequirements(ch Change) (warnings []string) {
-	if ch.Before == nil || ch.Before.Settings == nil {
+	if ch.Before == nil || ch.Before.Settings == nil || ch.UsersHidden {
 		return nil
 	}
 	before, after := ch.Before.Settings.Console, c.Settings.Console
@@ -143,26 +140,10 @@ func (r RoleEntries) warnings(c *Configuration, ch Change, old []string) []strin
 	return warnings
 }
 
-// anyBranchWarnings warns about Services in the given groups whose token rules allow a CI job on any branch
-// to change target.
-func anyBranchWarnings(c *Configuration, groups []string, target string) (warnings []string) {
-	for _, s := range c.servicesIn(groups...) {
-		for i, t := range s.Tokens {
-			if c.whyNotForAdmins(t) == "" && claimrule.AllowsAnyBranch(t.Claims) {
-				warnings = append(warnings, fmt.Sprintf("tokens[%d] of %s matches any branch, so anyone who can "+
-					"push a branch can change %s: add a ref claim for a protected branch", i, s.Ref(), target))
-			}
-		}
-	}
-	return warnings
-}
-
 // servicesIn returns the Services that are in any of the groups, sorted by name.
 func (c *Configuration) servicesIn(groups ...string) (found []*Service) {
 	for _, s := range c.Services {
-		if slices.ContainsFunc(s.Groups, func(g string) bool {
-			return slices.Contains(groups, identity.ServiceProvider+"/"+g)
-		}) {
+		if s.isIn(groups) {
 			found = append(found, s)
 		}
 	}

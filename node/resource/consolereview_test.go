@@ -93,8 +93,6 @@ func TestReviewRefusesOrWarnsAboutFaultyConsoleSignInSettings(t *testing.T) {
 		"unknown provider":      {console: "owners: [email:otka/a@b.com]", refusal: `no IdentityProvider "otka"`},
 
 		"one branch":           {console: ci, tokens: gitHub + ", ref: refs/heads/main}}"},
-		"any branch":           {console: ci, tokens: gitHub + "}}", warning: "matches any branch"},
-		"branch pattern":       {console: ci, tokens: gitHub + ", ref: 'refs/heads/*'}}", warning: "matches any branch"},
 		"viewer on any branch": {console: "command_line: true, viewers: [service/apply]", tokens: gitHub + "}}"},
 		"login is off":         {console: "viewers: [service/apply]", tokens: gitHub + "}}", warning: "command_line is off"},
 		"name as a group":      {console: "command_line: true, owners: [service/ci]", warning: "matches no Service"},
@@ -120,7 +118,6 @@ func TestReviewRefusesOrWarnsAboutFaultyConsoleSignInSettings(t *testing.T) {
 		"temporary editors":        {console: cli, editors: identity.TemporaryProvider + "/oncall", refusal: "is a temporary group"},
 		"editor with only keys":    {console: cli, editors: "service/apply", refusal: "Service keys are not accepted"},
 		"editor's unknown Service": {console: cli, editors: "service/cd", warning: "matches no Service"},
-		"editor on any branch":     {console: cli, editors: "service/apply", tokens: gitHub + "}}", warning: "change the zone's routes"},
 		"editor by a custom claim": {console: cli, editors: "email:entra/a@b.com", warning: `trust the claim "upn"`},
 		"misspelled editors":       {console: cli, editors: "okta/platfrom", known: withMFA("okta/platform"), warning: "okta/platform"},
 		"editors without MFA":      {console: cli + ", mfa: 1h", editors: "github/acme", warning: "locks the users of github"},

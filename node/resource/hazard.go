@@ -31,6 +31,8 @@ type Hazard struct {
 	// OnlyIfEdited is set if a change to another resource may cause the hazard, because that change is meant
 	// to close it.
 	OnlyIfEdited bool
+	// Narrows, if set, reports whether the configuration before a change let in everyone whom Problem names.
+	Narrows func(before *Configuration) bool
 
 	exposure policy.Exposure // what the callers whom Problem names would be allowed, if that is known
 }
@@ -46,6 +48,7 @@ func (h Hazard) exceeds(earlier Hazard) bool {
 // configuration. The list is never modified.
 var hazardChecks = []func(*Configuration) []Hazard{
 	func(c *Configuration) []Hazard { return c.closed },
+	(*Configuration).anyBranchWriters,
 	(*Configuration).voidHazards,
 	(*Configuration).evidentSlips,
 	(*Configuration).servicesWithoutSettings,
@@ -89,6 +92,9 @@ func (c *Configuration) hazardFindings(ch Change) (out finding.List) {
 		if earlier := stored[id]; len(earlier) > 0 { // each stored hazard excuses only one
 			introduced = h.exceeds(earlier[0])
 			stored[id] = earlier[1:]
+		}
+		if ch.Before != nil && h.Narrows != nil {
+			introduced = introduced && !h.Narrows(ch.Before)
 		}
 		if ch.Before == nil || h.OnlyIfEdited {
 			introduced = introduced && ch.Changed(h.Resource)

@@ -49,6 +49,7 @@ type Change struct {
 	// HiddenGroups replaces Known if the writer may not see users. It lists the users' groups, against which
 	// only denied names are checked. No finding names them.
 	HiddenGroups []string
+	UsersHidden  bool // Known is empty because the writer may not see users
 }
 
 // ReviewChange is like Review, but rejects a value in a deny or forbid only if the change adds it.

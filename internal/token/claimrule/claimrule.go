@@ -11,8 +11,12 @@ import (
 )
 
 const (
-	gitHub = "https://token.actions.githubusercontent.com"
-	gitLab = "https://gitlab.com"
+	gitHub      = "https://token.actions.githubusercontent.com"
+	gitLab      = "https://gitlab.com"
+	google      = "https://accounts.google.com"
+	buildkite   = "https://agent.buildkite.com"
+	terraform   = "https://app.terraform.io"
+	terraformEU = "https://app.eu.terraform.io"
 )
 
 // Find returns the claim at a dot-separated path, such as kubernetes.io.namespace, or nil. A claim's name may
@@ -101,33 +105,14 @@ func ownerClaims(issuer string) map[string]string {
 	case gitLab:
 		return map[string]string{"project_path": "", "project_id": "", "namespace_path": "", "namespace_id": "",
 			"sub": "project_path:"}
-	case "https://accounts.google.com":
+	case google:
 		return map[string]string{"email": "", "sub": "", "google.compute_engine.project_id": "",
 			"google.compute_engine.project_number": ""}
-	case "https://agent.buildkite.com":
+	case buildkite:
 		return map[string]string{"organization_slug": "", "organization_id": "", "sub": "organization:"}
-	case "https://app.terraform.io", "https://app.eu.terraform.io":
+	case terraform, terraformEU:
 		return map[string]string{"terraform_organization_name": "", "terraform_organization_id": "",
 			"sub": "organization:"}
 	}
 	return nil
-}
-
-// AllowsAnyBranch reports whether a rule names a GitHub repository or a GitLab project, but does not restrict
-// the branch. An environment does not count as a restriction, because any branch can use an unprotected
-// environment.
-func AllowsAnyBranch(rule map[string][]string) bool {
-	always := func(claim string, ok func(value string) bool) bool {
-		return len(rule[claim]) > 0 && !slices.ContainsFunc(rule[claim], func(v string) bool { return !ok(v) })
-	}
-	exact := func(v string) bool { return !strings.HasSuffix(v, "*") }
-	isTrue := func(v string) bool { return v == "true" }
-	namesRef := func(v string) bool { return exact(v) && strings.Contains(v, ":ref:") }
-	namesProjectID := func(v string) bool { return strings.HasPrefix(v, "project_id:") } // self-hosted GitLab
-
-	isRepository := MissingOwner(gitHub, rule) == nil || MissingOwner(gitLab, rule) == nil ||
-		always("sub", namesProjectID)
-	restricted := always("ref", exact) || always("ref_path", exact) || always("workflow_ref", exact) ||
-		always("sub", namesRef) || always("ref_protected", isTrue) || always("environment_protected", isTrue)
-	return isRepository && !restricted
 }

@@ -314,7 +314,7 @@ func checkOwnerRemains(t *txn.Tx, gone *keyring.Admin) error {
 }
 
 // ListAdmins lists all stored profiles, with revoked profiles last, and all valid administrator sessions.
-// Editors see only their own current session.
+// Editors and the jobs of pull requests see only their own current session.
 func (s *Service) ListAdmins(
 	ctx context.Context, _ *iapmeshv1.ListAdminsRequest,
 ) (*iapmeshv1.ListAdminsResponse, error) {
@@ -323,7 +323,7 @@ func (s *Service) ListAdmins(
 		return nil, err
 	}
 	out := &iapmeshv1.ListAdminsResponse{Sessions: validAdminSessions(v, s.Now())}
-	if !txn.HasRole(ctx, keyring.Viewer) {
+	if !txn.SeesUsers(ctx) {
 		out.Sessions = slices.DeleteFunc(out.Sessions, func(session *iapmeshv1.AdminSession) bool {
 			return session.Id != txn.Actor(ctx).SessionID
 		})

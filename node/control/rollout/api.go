@@ -39,7 +39,11 @@ func (s *server) GetStatus(
 func (s *server) status(ctx context.Context, req *iapmeshv1.GetStatusRequest) (*iapmeshv1.Status, error) {
 	status, err := s.StatusFor(ctx, req)
 	if notLeader, ok := errors.AsType[*txn.NotLeaderError](err); ok && s.FollowerStatus != nil {
-		return s.FollowerStatus(ctx, req, notLeader)
+		status, err = s.FollowerStatus(ctx, req, notLeader)
+	}
+
+	if err == nil && !txn.SeesUsers(ctx) {
+		status = withoutUsers(status)
 	}
 	return status, err
 }

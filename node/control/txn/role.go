@@ -32,6 +32,19 @@ func RequireOwner(ctx context.Context, action string) error {
 	return role.Require(keyring.Owner, Caller(ctx), action)
 }
 
+type withoutUsersKey struct{}
+
+// WithoutUsers returns a context for a caller who must not learn about users, whatever the caller's role.
+func WithoutUsers(ctx context.Context) context.Context {
+	return context.WithValue(ctx, withoutUsersKey{}, true)
+}
+
+// SeesUsers reports whether a response may name users. Zone editors and the jobs of pull requests must not
+// see them.
+func SeesUsers(ctx context.Context) bool {
+	return HasRole(ctx, keyring.Viewer) && ctx.Value(withoutUsersKey{}) == nil
+}
+
 type recheckKey struct{}
 
 // WithRecheck makes Act call recheck just before it commits an action that grants access. Otherwise, a

@@ -98,6 +98,14 @@ func check(view *state.View, s *iapmeshv1.AdminSession, now time.Time) (keyring.
 	if service := serviceOf(view.Config, s); service != nil {
 		who = identity.Service(service.Name, service.Groups)
 	}
+	if closed := JobOf(view.Config, s).Closed; closed != nil {
+		viewers := resource.RoleEntries(view.Config.Settings.Console.Viewers)
+		if len(viewers.Matching(view.Config.Policy, &who)) == 0 {
+			return "", closed
+		}
+		return keyring.Viewer, nil
+	}
+
 	role := RoleOf(view, &who)
 	if role == "" {
 		return "", fault.New(fault.Denied, "%s is in no group that has a role at the console, and has no role "+

@@ -6,7 +6,6 @@ import (
 	"crypto/sha256"
 	"encoding/json"
 	"errors"
-	"slices"
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
@@ -48,7 +47,7 @@ func (t *Tokens) Verify(
 		return nil, refused
 	}
 
-	for _, rule := range view.Config.AdminTokens(service) {
+	for _, rule := range narrowestFirst(view.Config.AdminTokens(service)) {
 		token, err := t.verifier.VerifyWithKeysAt(ctx, &keyring.TokenRule{Issuer: rule.Issuer, Claims: rule.Claims,
 			Keys: rule.Keys, CA: rule.CA, Audience: Audience(view)}, rule.KeysURL, login.Token, now)
 		if err != nil {
@@ -88,11 +87,22 @@ func checkTokenRule(config *resource.Configuration, s *iapmeshv1.AdminSession) e
 		return errors.New("its Service was deleted")
 	}
 
-	admitted := func(rule resource.PlatformToken) bool { return bytes.Equal(ruleDigest(rule), s.TokenRule) }
-	if !slices.ContainsFunc(config.AdminTokens(service), admitted) {
+	if _, found := ruleOf(config, service, s); !found {
 		return errors.New("the Service's token rule has changed")
 	}
 	return nil
+}
+
+// ruleOf returns the token rule that admitted a Service's session.
+func ruleOf(
+	config *resource.Configuration, service *resource.Service, s *iapmeshv1.AdminSession,
+) (rule resource.PlatformToken, found bool) {
+	for _, rule := range config.AdminTokens(service) {
+		if bytes.Equal(ruleDigest(rule), s.TokenRule) {
+			return rule, true
+		}
+	}
+	return resource.PlatformToken{}, false
 }
 
 func ruleDigest(rule resource.PlatformToken) []byte {

@@ -10,7 +10,7 @@ import (
 
 // ZonesOf returns the sorted names of the zones that a valid session may edit. The session may be nil.
 func ZonesOf(config *resource.Configuration, s *iapmeshv1.AdminSession) []string {
-	if s == nil || !isProfile(s) {
+	if s == nil || !isProfile(s) || JobOf(config, s).Closed != nil {
 		return nil
 	}
 

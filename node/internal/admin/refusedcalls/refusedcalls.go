@@ -92,7 +92,7 @@ func (a API) recordOf(ctx context.Context, c call) *audit.Record {
 	if by.Name == "" { // the session may have ended during the call
 		return adminrefusals.OfSession(err, name, now)
 	}
-	if c.isProbe(by.Role) {
+	if c.isProbe(by) {
 		return nil
 	}
 	actor := audit.Actor{Subject: by.Name, Email: by.Email, SessionID: by.SessionID}
@@ -120,13 +120,15 @@ func (c call) isRefusal() bool {
 
 // isProbe reports whether a refused read is expected in the role's normal work. The CLI, Terraform and the Go
 // client try to read the status and the nodes, and continue without them if the caller is an editor. Viewers
-// run doctor along with status.
-func (c call) isProbe(role keyring.AdminRole) bool {
+// run doctor along with status. In the job of a pull request, every preview tries to list the users.
+func (c call) isProbe(by control.Administrator) bool {
 	switch c.method {
 	case iapmeshv1.ClusterService_GetStatus_FullMethodName, iapmeshv1.NodeService_ListNodes_FullMethodName:
-		return role == keyring.Editor
+		return by.Role == keyring.Editor
 	case iapmeshv1.DoctorService_Diagnose_FullMethodName:
-		return role == keyring.Viewer
+		return by.Role == keyring.Viewer
+	case iapmeshv1.AccessService_ListAccess_FullMethodName:
+		return by.Job.Unreviewed
 	}
 	return false
 }

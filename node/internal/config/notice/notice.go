@@ -41,7 +41,7 @@ func All(
 	if regions := keys.Regions(); len(regions) > 0 {
 		r.region = regions[0]
 	}
-	return slices.Concat(r.adminServices(ctx), r.unusableTokens(), r.cacheOverrides(ctx),
+	return slices.Concat(r.displacedServices(), r.unusableTokens(), r.cacheOverrides(ctx),
 		r.consoleCertificates(), r.ambiguousUsers())
 }
 

@@ -1,7 +1,6 @@
 package notice_test
 
 import (
-	"cmp"
 	"crypto/rand"
 	"fmt"
 	"strings"
@@ -28,46 +27,27 @@ kind: Route
 name: wiki
 hosts: [wiki.example.com]
 identity_providers: [okta]
-upstreams: [{url: %s}]
+upstreams: [{url: 'http://127.0.0.1:1'}]
 %s`
 
 func TestNoticesFlagRiskyConfiguration(t *testing.T) {
 	t.Parallel()
 	const (
 		users   = "allow: [{authenticated: true}]\n"
-		opens   = "Service/ci: this administrative Service can also open Route/wiki"
 		cached  = "response_headers: {Cache-Control: 'public, max-age=60'}\n"
 		shares  = "Route/wiki: response_headers: with this Cache-Control"
 		other   = "---\n{kind: Service, name: shop, tokens: [{issuer: 'https://ci.example.com', claims: "
 		partner = "---\n{kind: IdentityProvider, name: partner, oidc: {issuer: 'https://p.example.com', client_id: a}}\n" +
 			"---\n{kind: Route, name: shop, hosts: [shop.example.com], identity_providers: [okta, partner], " +
 			"upstreams: [{url: 'http://127.0.0.1:1'}], assertion: {claim_headers: "
-		ssh = "'ssh://127.0.0.1:22', host_key: 'ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA'"
 	)
 
 	for name, tc := range map[string]struct {
-		route, upstream string
-		adminOnly, key  bool
-		want            string
+		route          string
+		adminOnly, key bool
+		want           string
 	}{
-		"authenticated":     {route: users, want: opens},
-		"remedy":            {route: users, want: "set admin_only: true in tokens[0]"},
-		"admin_only":        {route: users, adminOnly: true},
-		"service key":       {route: users, adminOnly: true, key: true, want: "intended, revoke the Service's keys"},
-		"with conditions":   {route: "allow: [{authenticated: true, paths: [/a/], methods: [POST], ips: [10.0.0.0/8]}]", want: opens},
-		"TCP":               {route: users, upstream: "'tcp://127.0.0.1:1'", want: opens},
-		"SSH":               {route: users + "ssh: {accounts: [root]}", upstream: ssh, want: opens},
-		"MCP":               {route: "allow: [{authenticated: true, tools: [a]}]\nmcp: {}", want: opens},
-		"Cedar":             {route: "---\n{kind: Policy, name: p, cedar: '@id(\"p\") permit (principal is Service, action, resource);'}", want: opens},
-		"partly public":     {route: "allow: [{anyone: true, methods: read}, {authenticated: true}]", want: opens},
-		"public":            {route: "allow: [{anyone: true}, {authenticated: true}]"},
-		"open to a network": {route: "allow: [{anyone: true, ips: [10.0.0.0/8]}]"},
-		"named":             {route: "allow: [{authenticated: true}, {services: [ci]}]"},
-		"group is named":    {route: "allow: [{groups: [service/jobs]}]"},
-		"denied":            {route: users + "deny: [{groups: [service/plan]}]"},
-		"needs MFA":         {route: "allow: [{authenticated: true, mfa: 1h}]"},
-		"only users":        {route: "allow: [{groups: [okta/eng]}]"},
-
+		"remedy":                {route: other + "{repository: shop}}]}", want: "set admin_only: true in tokens[0]"},
 		"displaces":             {route: other + "{repository: shop}}]}", want: "lose the access of Service/shop"},
 		"admin_only beside one": {route: users + other + "{repository: shop}}]}", adminOnly: true},
 		"another repository":    {route: other + "{repository: blog}}]}"},
@@ -91,7 +71,7 @@ func TestNoticesFlagRiskyConfiguration(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			docs, err := resource.Parse("mesh.yaml",
-				fmt.Appendf(nil, mesh, tc.adminOnly, cmp.Or(tc.upstream, "'http://127.0.0.1:1'"), tc.route))
+				fmt.Appendf(nil, mesh, tc.adminOnly, tc.route))
 			must.Do(t, err)
 			config, err := resource.Compile(docs, []string{"eu"})
 			must.Do(t, err)

@@ -1,7 +1,6 @@
 package notice
 
 import (
-	"context"
 	"fmt"
 	"maps"
 	"slices"
@@ -11,39 +10,24 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/internal/token/claimrule"
 	"github.com/iapmesh/iapmesh/node/resource"
-	"github.com/iapmesh/iapmesh/policy"
 )
 
 // namesShown is the maximum number of routes or Services listed in one notice.
 const namesShown = 8
 
-// adminServices finds the Services with an administrative role that may unintentionally affect application
-// access.
-func (r *review) adminServices(ctx context.Context) (notices []Notice) {
+// displacedServices finds the Services with an administrative role that take over the tokens of other Services
+// at applications.
+func (r *review) displacedServices() (notices []Notice) {
 	for _, name := range slices.Sorted(maps.Keys(r.config.Services)) {
 		s := r.config.Services[name]
 		if !r.hasRole(s) {
 			continue
 		}
-		remedy := r.removeApplicationAccess(s)
-		if remedy == "" {
-			continue
-		}
-
-		var opened []string
-		for _, route := range r.config.Routes {
-			if ctx.Err() == nil && r.opensUnnamed(s, route) {
-				opened = append(opened, route.Ref().String())
-			}
-		}
-		if len(opened) > 0 {
-			notices = append(notices, Notice{s.Ref(), "this administrative Service can also open " +
-				phrase.Some(opened, namesShown) + ", where no allow rule names it or its groups", remedy})
-		}
 
 		if displaced := r.displacedBy(s); len(displaced) > 0 {
 			notices = append(notices, Notice{s.Ref(), "at applications, jobs that match this administrative Service " +
-				"lose the access of " + phrase.Some(displaced, namesShown) + ", which they also match", remedy})
+				"lose the access of " + phrase.Some(displaced, namesShown) + ", which they also match",
+				r.removeApplicationTokens(s)})
 		}
 	}
 	return notices
@@ -95,9 +79,8 @@ func (r *review) hasRole(s *resource.Service) bool {
 	return len(resource.AdminEntries(r.config).Matching(r.config.Policy, &who)) > 0
 }
 
-// removeApplicationAccess returns instructions for removing the Service's application credentials, or "" if
-// it has none.
-func (r *review) removeApplicationAccess(s *resource.Service) string {
+// removeApplicationTokens returns instructions that make proxies ignore the Service's token rules.
+func (r *review) removeApplicationTokens(s *resource.Service) string {
 	var steps []string
 	for i, t := range s.Tokens {
 		switch {
@@ -108,67 +91,7 @@ func (r *review) removeApplicationAccess(s *resource.Service) string {
 			steps = append(steps, fmt.Sprintf("move tokens[%d] to another Service", i))
 		}
 	}
-
-	if r.hasKey(s) {
-		steps = append(steps, "revoke the Service's keys")
-	}
 	return strings.Join(steps, " and ")
-}
-
-// opensUnnamed reports whether a Service gets access to a route implicitly: it has more access than anonymous
-// clients do, although no rule that admits it names the Service or one of its groups.
-func (r *review) opensUnnamed(s *resource.Service, route *resource.Route) bool {
-	who := identity.Service(s.Name, s.Groups)
-	who.AuthTime = r.now
-	first := r.firstRequest(route)
-	first.Principal, first.Anonymous = who, false
-
-	needsIdentity := false
-	access := r.config.Policy.AccessBy(first, r.reaches(route), func(sample *policy.Request) policy.Decision {
-		q := *sample
-		q.Principal = who // a sample may include MFA or a device, which Services never have
-		d := r.decideForAnyAccount(route, q)
-
-		q.Principal, q.Anonymous = identity.Identity{}, true
-		needsIdentity = needsIdentity || d.Allow && !r.decideForAnyAccount(route, q).Allow
-		return d
-	})
-	if len(access.Allow) == 0 {
-		return false
-	}
-
-	anonymous := r.config.Policy.Exposure(route.Name).Permits()
-	for _, term := range access.Allow {
-		if p, _ := r.config.Policy.Policy(term.Policy); namesService(p, s) {
-			return false
-		}
-		needsIdentity = needsIdentity || !slices.Contains(anonymous, term.Policy)
-	}
-	return needsIdentity && !r.isOpen(route)
-}
-
-// decideForAnyAccount evaluates a request. On an SSH or database route, the request is allowed if at least
-// one account is allowed.
-func (r *review) decideForAnyAccount(route *resource.Route, q policy.Request) policy.Decision {
-	if route.Gateway() == "" {
-		return r.config.Decide(route, q, nil)
-	}
-
-	var all policy.Decision
-	for _, account := range route.AccountsInRules() {
-		q.Operation.Account = account
-		if d := r.config.DecideAcrossRegions(route, q, nil); d.Allow {
-			all.Allow, all.Policies = true, append(all.Policies, d.Policies...)
-		}
-	}
-	return all
-}
-
-func namesService(p policy.Policy, s *resource.Service) bool {
-	return strings.Contains(p.Cedar, fmt.Sprintf("Service::%q", s.Name)) ||
-		slices.ContainsFunc(identity.Service(s.Name, s.Groups).Groups, func(group string) bool {
-			return strings.Contains(p.Cedar, fmt.Sprintf("Group::%q", group))
-		})
 }
 
 // displacedBy returns the Services without a role whose tokens would be matched to s instead.
