@@ -3,6 +3,7 @@ package integration_test
 import (
 	"context"
 	"fmt"
+	"net/http"
 	"strings"
 	"testing"
 
@@ -12,6 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/internal/testkit/platformtest"
 	"github.com/iapmesh/iapmesh/node/access"
+	"github.com/iapmesh/iapmesh/node/nodetest"
 	"github.com/iapmesh/iapmesh/node/resource"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -128,4 +130,28 @@ func TestPullRequestJobPreviewsWithoutUsersOrRequests(t *testing.T) {
 	if !strings.Contains(limited, "anybody in dev/engineering") {
 		t.Errorf("the pull request's preview = %s, want the group that gains access", limited)
 	}
+}
+
+func TestProxyAdmitsServiceWithRoleOnlyByName(t *testing.T) {
+	t.Parallel()
+	mesh := startCIMesh(t, "eu-west")
+	mesh.applyService("shop", "other", "ref: shop")
+	status := func(ref string) int {
+		req := must.Get(http.NewRequestWithContext(t.Context(), http.MethodGet, mesh.home.URL(nodetest.EchoHost, "/"), nil))
+		req.Header.Set("Authorization",
+			"Bearer "+mesh.platform.Pod("https://"+nodetest.EchoHost, mesh.Now(), platformtest.Claims{"ref": ref}))
+		resp := must.Get(mesh.newLogin().Browser.Client.Do(req))
+		defer resp.Body.Close()
+		return resp.StatusCode
+	}
+	const route = "{kind: Route, name: echo, hosts: [echo.localhost], answer: {status: 200}, allow: [%s]}"
+
+	mesh.Apply(fmt.Sprintf(route, "{authenticated: true}"))
+	mesh.Eventually("the Service without a role is served", func() bool { return status("shop") == http.StatusOK })
+	if got := status("main"); got != http.StatusForbidden {
+		t.Errorf("status for the owner's Service = %d, want 403", got)
+	}
+
+	mesh.Apply(fmt.Sprintf(route, "{groups: [service/apply]}"))
+	mesh.Eventually("the named Service is served", func() bool { return status("main") == http.StatusOK })
 }

@@ -189,7 +189,7 @@ func (t *trial) canApply(r *rule) bool {
 	as.action = slices.Index(r.actions[:], true)
 	return !slices.ContainsFunc(as.misses(r), func(m miss) bool {
 		if m.closed != nil { // a closing for strangers may spare other requests
-			return len(m.closed.Strangers) == 0
+			return m.closed.isTotal()
 		}
 		return m.principal || m.blind || clauseNeeds(m.clause)&needContext&^t.lacks == 0
 	})

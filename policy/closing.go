@@ -17,7 +17,12 @@ type Closing struct {
 	// Strangers, if not empty, limits the closing to the requests that one of these users would be allowed too.
 	// A member of a group thus keeps what the route's rules give only to that group.
 	Strangers []identity.Identity
+	// SparesPublic limits the closing to the requests that would be denied without a sign-in.
+	SparesPublic bool
 }
+
+// isTotal reports whether the closing applies to all requests of its callers.
+func (c *Closing) isTotal() bool { return len(c.Strangers) == 0 && !c.SparesPublic }
 
 // Close adds a closing to a route. It must be called before the set is shared, or used for anything other than
 // an [Exposure].
@@ -35,7 +40,8 @@ func (s *Set) Close(route string, c Closing) {
 func (s *Set) closingOf(rt *route, permit *rule, r *Request) *Closing {
 	for _, c := range rt.closings[permit.id] {
 		asked := *r // a copy, so that the requests to other routes do not escape to the heap
-		if c.Callers(&asked) && (len(c.Strangers) == 0 || s.allowsAny(rt, asked, c.Strangers)) {
+		if c.Callers(&asked) && (len(c.Strangers) == 0 || s.allowsAny(rt, asked, c.Strangers)) &&
+			(!c.SparesPublic || !s.allowsAnonymous(rt, asked)) {
 			return c
 		}
 	}
@@ -56,14 +62,14 @@ func (s *Set) allowsAny(rt *route, r Request, users []identity.Identity) bool {
 // closedTo reports whether a permit admits none of a caller's requests.
 func (rt *route) closedTo(permit *rule, caller *Request) bool {
 	return slices.ContainsFunc(rt.closings[permit.id], func(c *Closing) bool {
-		return len(c.Strangers) == 0 && c.Callers(caller)
+		return c.isTotal() && c.Callers(caller)
 	})
 }
 
 // partlyClosedTo reports whether a permit may fail to admit a caller although its conditions are true.
 func (rt *route) partlyClosedTo(caller *Request) bool {
 	for _, closings := range rt.closings {
-		if slices.ContainsFunc(closings, func(c *Closing) bool { return len(c.Strangers) > 0 && c.Callers(caller) }) {
+		if slices.ContainsFunc(closings, func(c *Closing) bool { return !c.isTotal() && c.Callers(caller) }) {
 			return true
 		}
 	}

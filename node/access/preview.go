@@ -264,6 +264,7 @@ func (c *comparison) concerned(changed []resource.Ref) (routes []string, checkAl
 			c.changedServices = append(c.changedServices, identity.ServiceProvider+"/"+ref.Name)
 		}
 	}
+	c.changedServices = append(c.changedServices, c.servicesWithChangedRole()...)
 
 	for _, r := range c.after.config.Routes {
 		text := policyText(c.after, r.Name)
@@ -272,11 +273,24 @@ func (c *comparison) concerned(changed []resource.Ref) (routes []string, checkAl
 			slices.ContainsFunc(quoted, func(name string) bool { return strings.Contains(text, name) }) {
 			checkAll[r.Name] = true
 		}
-		if kinds["Service"] {
+		if len(c.changedServices) > 0 {
 			routes = append(routes, r.Name)
 		}
 	}
 	return sorted(slices.AppendSeq(routes, maps.Keys(checkAll))), checkAll
+}
+
+// servicesWithChangedRole returns the subjects of the Services that gain their first administrative role or
+// lose their last, which decides whether rules that do not name them admit them.
+func (c *comparison) servicesWithChangedRole() []string {
+	changed := map[string]bool{}
+	for _, a := range c.both() {
+		for _, s := range a.config.AdminServices() {
+			subject := identity.ServiceProvider + "/" + s.Name
+			changed[subject] = !changed[subject]
+		}
+	}
+	return slices.DeleteFunc(slices.Sorted(maps.Keys(changed)), func(s string) bool { return !changed[s] })
 }
 
 // policyText returns all policies that apply to a route.

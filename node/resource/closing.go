@@ -20,6 +20,7 @@ func (c *Configuration) closeHazards() {
 		}
 		c.closed = append(append(c.closed, anonymous...), strangers...)
 	}
+	c.closeToAdminServices()
 }
 
 // ruleNames lists policy IDs for a message about the route, as in "allow[0], the permit readers".

@@ -57,6 +57,19 @@ func AdminEntries(c *Configuration) (all RoleEntries) {
 	return slices.Compact(all)
 }
 
+// AdminServices returns the Services that have a console role or edit a zone, sorted by name.
+func (c *Configuration) AdminServices() []*Service { return c.servicesIn(AdminEntries(c)...) }
+
+// closeToAdminServices keeps the Services that have a role out of the routes that do not name them. Their
+// credentials exist to manage the mesh, and often belong to the job of every pull request.
+func (c *Configuration) closeToAdminServices() {
+	var names []string
+	for _, s := range c.AdminServices() {
+		names = append(names, s.Name)
+	}
+	c.Policy.RequireNaming(names, "Services with an administrative role that it does not name")
+}
+
 func (r RoleEntries) validate(field string) []error {
 	var errs problems
 	for _, text := range r {
