@@ -52,8 +52,7 @@ func TestApplyDiffAndDeleteWarnWhenRouteIsExposed(t *testing.T) {
 	const ssh = "kind: Route\nname: shell\nhosts: [shell.localhost]\nssh: {accounts: [root]}\nallow: [{anyone: true}]\n" +
 		"upstreams: [{url: 'ssh://127.0.0.1:9', region: eu-west, host_key: " +
 		"'ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIHW7pQ0m2Yc1r8kK3dVf6sLx9TgB4nZe5uJaXo0iNhRw'}]"
-	line.expectOutput(0, "shell#0 allows anyone to log in", ssh, "apply", "-f", "-")
-	line.eventually([]string{"shell#0 allows anyone to log in"}, "status")
+	line.expectOutput(1, "Route/shell: allow[0]: anyone could log in", ssh, "apply", "-f", "-")
 }
 
 func TestPruneListsDeletionsAndRequiresConfirmation(t *testing.T) {

@@ -6,6 +6,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/target"
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node/resource"
@@ -13,7 +14,12 @@ import (
 )
 
 func voidWarnings(config *resource.Configuration) (texts []string) {
-	for _, w := range config.RuleWarnings() {
+	for _, h := range config.Hazards() {
+		if h.Code == diag.FindingConditionVoid {
+			texts = append(texts, h.Problem+". N"+strings.TrimPrefix(h.Remedy, "n"))
+		}
+	}
+	for _, w := range config.RuleWarnings() { // the conditions that may have no effect
 		if strings.Contains(w.Text, "effect") {
 			texts = append(texts, w.Text)
 		}

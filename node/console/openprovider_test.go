@@ -8,7 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-func TestPreviewWarnsAboutProviderOpenToAnyAccount(t *testing.T) {
+func TestPreviewRefusesProviderOpenToAnyAccount(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -19,5 +19,5 @@ func TestPreviewWarnsAboutProviderOpenToAnyAccount(t *testing.T) {
 ---
 {kind: Route, name: forum, hosts: [forum.example.com], identity_providers: [tenant], answer: {status: 200},
   allow: [{authenticated: true}]}`
-	a.posts("/access/change", "file", file).formSays(t, http.StatusOK, "Route/forum may be open to the public")
+	a.posts("/access/change", "file", file).formSays(t, http.StatusBadRequest, "any account of the identity provider tenant")
 }

@@ -29,7 +29,10 @@ func TestApplyDetectsLikelyMistakesInNames(t *testing.T) {
 	_, err := w.Apply(t.Context(), "admin/ana", apply(t, route+"deny: [{emails: ['*@example.com']}]"))
 	wantKind(t, "a wildcard", err, fault.Invalid, "domains: [example.com]")
 
-	applied, err := w.Apply(t.Context(), "admin/ana", apply(t, route+"deny: [{groups: [okta/Eng]}]"))
+	_, err = w.Apply(t.Context(), "admin/ana", apply(t, route+"deny: [{groups: [okta/Eng]}]"))
+	wantKind(t, "a misspelled deny", err, fault.Invalid, `did you mean "okta/eng"`)
+
+	applied, err := w.Apply(t.Context(), "admin/ana", apply(t, route+"allow: [{groups: [okta/Eng]}]"))
 	must.Do(t, err)
 	if !strings.Contains(strings.Join(applied.Warnings, "\n"), `did you mean "okta/eng"`) {
 		t.Errorf("warnings = %q, want one that suggests okta/eng", applied.Warnings)
