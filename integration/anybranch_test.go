@@ -34,7 +34,8 @@ func (m *ciMesh) tokenFor(ref string) string {
 func (a *ssoAdmin) dryRun(yaml string) (*iapmeshv1.ApplyResponse, error) {
 	req := &iapmeshv1.ApplyRequest{DryRun: true}
 	for _, d := range must.Get(resource.Parse("mesh.yaml", []byte(yaml))) {
-		req.Resources = append(req.Resources, &iapmeshv1.Resource{Kind: d.Ref().Kind, Name: d.Ref().Name, Spec: d.JSON})
+		req.Resources = append(req.Resources,
+			&iapmeshv1.Resource{Kind: d.Ref().Kind, Name: d.Ref().Name, Spec: d.JSON})
 	}
 	return profile.Unary(a.t.Context(), a.client, iapmeshv1.ConfigServiceClient.Apply, req)
 }
@@ -72,7 +73,9 @@ func TestTokenRuleForAnyBranchIsRefusedOrClosed(t *testing.T) {
 	mesh.Apply(mesh.service("groups: [apply, plan, shop]", repo))
 	must.Do(t, pull.read())
 	wantErrorWith(t, pull.write(), closed)
-	if s := pull.sessions(); len(s) != 1 || s[0].Role != iapmeshv1.AdminRole_ADMIN_ROLE_VIEWER || len(s[0].Zones) > 0 {
+
+	s := pull.sessions()
+	if len(s) != 1 || s[0].Role != iapmeshv1.AdminRole_ADMIN_ROLE_VIEWER || len(s[0].Zones) > 0 {
 		t.Errorf("sessions = %v, want only the job's session, as a viewer without zones", s)
 	}
 }
@@ -87,8 +90,8 @@ func TestStoredTokenRuleWithRefPatternKeepsItsRole(t *testing.T) {
 	job := mesh.job(mesh.tokenFor("refs/tags/v1"))
 	must.Do(t, job.write(), job.queryAudit())
 
-	status := must.Get(profile.Unary(t.Context(), job.client, iapmeshv1.ClusterServiceClient.GetStatus, nil)).Status
-	if text := fmt.Sprint(status.Warnings); !strings.Contains(text, "anyone who can push a branch") {
+	resp := must.Get(profile.Unary(t.Context(), job.client, iapmeshv1.ClusterServiceClient.GetStatus, nil))
+	if text := fmt.Sprint(resp.Status.Warnings); !strings.Contains(text, "anyone who can push a branch") {
 		t.Errorf("warnings = %s, want one about the rule", text)
 	}
 }
@@ -137,7 +140,8 @@ func TestProxyAdmitsServiceWithRoleOnlyByName(t *testing.T) {
 	mesh := startCIMesh(t, "eu-west")
 	mesh.applyService("shop", "other", "ref: shop")
 	status := func(ref string) int {
-		req := must.Get(http.NewRequestWithContext(t.Context(), http.MethodGet, mesh.home.URL(nodetest.EchoHost, "/"), nil))
+		req := must.Get(http.NewRequestWithContext(t.Context(), http.MethodGet,
+			mesh.home.URL(nodetest.EchoHost, "/"), nil))
 		req.Header.Set("Authorization",
 			"Bearer "+mesh.platform.Pod("https://"+nodetest.EchoHost, mesh.Now(), platformtest.Claims{"ref": ref}))
 		resp := must.Get(mesh.newLogin().Browser.Client.Do(req))
@@ -147,7 +151,7 @@ func TestProxyAdmitsServiceWithRoleOnlyByName(t *testing.T) {
 	const route = "{kind: Route, name: echo, hosts: [echo.localhost], answer: {status: 200}, allow: [%s]}"
 
 	mesh.Apply(fmt.Sprintf(route, "{authenticated: true}"))
-	mesh.Eventually("the Service without a role is served", func() bool { return status("shop") == http.StatusOK })
+	mesh.Eventually("Service/shop is served", func() bool { return status("shop") == http.StatusOK })
 	if got := status("main"); got != http.StatusForbidden {
 		t.Errorf("status for the owner's Service = %d, want 403", got)
 	}

@@ -203,7 +203,7 @@ func (c *comparison) explainMethod(replayed bool) {
 		c.out.How += ", and against " + phrase.Count(c.out.Requests, "recorded request")
 	}
 	if c.usersHidden {
-		users = " Known users and recorded requests are omitted, because the job of a pull request cannot read them."
+		users = " Known users and recorded requests are omitted, because a pull request's job cannot read them."
 	}
 	c.out.How += "." + users
 }

@@ -33,7 +33,8 @@ func TestPullRequestJobCanCallOnlyRPCsWithoutUsers(t *testing.T) {
 	for method := range rpctable.All() {
 		served := false
 		// A dry run lowers the role that any RPC needs to viewer.
-		_, err := admins.Unary(t.Context(), &v1.ApplyRequest{DryRun: true}, &grpc.UnaryServerInfo{FullMethod: method},
+		req := &v1.ApplyRequest{DryRun: true}
+		_, err := admins.Unary(t.Context(), req, &grpc.UnaryServerInfo{FullMethod: method},
 			func(ctx context.Context, _ any) (any, error) {
 				served = true
 				if txn.SeesUsers(ctx) {
@@ -42,7 +43,8 @@ func TestPullRequestJobCanCallOnlyRPCsWithoutUsers(t *testing.T) {
 				return new(v1.ApplyResponse), nil
 			})
 
-		if want := slices.Contains(allowed, path.Base(method)); served != want || fault.Is(err, fault.Denied) == want {
+		want := slices.Contains(allowed, path.Base(method))
+		if served != want || fault.Is(err, fault.Denied) == want {
 			t.Errorf("%s: served = %t with error %v, want served = %t", method, served, err, want)
 		}
 	}

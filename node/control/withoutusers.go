@@ -23,8 +23,8 @@ func hideBlockedUsers(ctx context.Context, findings finding.List) finding.List {
 			out = append(out, f)
 		case !hidden:
 			hidden = true
-			out = append(out, finding.New(f.Code, "a block, revocation or deny rule may not apply to its user under "+
-				"a new name or ID. To see the accounts, preview this change as an administrator who can list users"))
+			out = append(out, finding.New(f.Code, "a block, revocation or deny rule may not apply to its user "+
+				"under a new name or ID. To see the accounts, preview this change as a caller who can list users"))
 		}
 	}
 	return out

@@ -18,9 +18,11 @@ const adminServicesMesh = `
 ---
 {kind: Zone, name: shop, editors: {hosts: [shop.example.com], groups: [service/team]}}
 ---
-{kind: Service, name: viewer, groups: [plan, jobs], tokens: [{issuer: 'https://ci.example.com', claims: {sub: a}}]}
+{kind: Service, name: viewer, groups: [plan, jobs],
+  tokens: [{issuer: 'https://ci.example.com', claims: {sub: a}}]}
 ---
-{kind: Service, name: editor, groups: [team, jobs], tokens: [{issuer: 'https://ci.example.com', claims: {sub: b}}]}
+{kind: Service, name: editor, groups: [team, jobs],
+  tokens: [{issuer: 'https://ci.example.com', claims: {sub: b}}]}
 ---
 {kind: Service, name: plain}
 ---
@@ -40,7 +42,9 @@ func TestServiceWithRoleOpensOnlyRoutesThatNameIt(t *testing.T) {
 	cedar := func(text string) string {
 		return fmt.Sprintf("---\n{kind: Policy, name: p, cedar: %q}", `@id("p") `+text)
 	}
-	permit := func(clauses string) string { return cedar("permit (principal, action, resource) " + clauses + ";") }
+	permit := func(clauses string) string {
+		return cedar("permit (principal, action, resource) " + clauses + ";")
+	}
 
 	// Each case lists the Services that may open /public and /private.
 	for rules, want := range map[string][2]string{
@@ -49,7 +53,8 @@ func TestServiceWithRoleOpensOnlyRoutesThatNameIt(t *testing.T) {
 		"allow: [{anyone: true}]":                                                 {all, all},
 		"allow: [{anyone: true, paths: [/public/]}, {authenticated: true}]":       {all, plain},
 		"allow: [{authenticated: true}, {services: [viewer], paths: [/public/]}]": {"[viewer plain]", plain},
-		"allow: [{groups: [service/jobs]}]":                                       {"[viewer editor]", "[viewer editor]"},
+		"allow: [{groups: [service/jobs]}]": {
+			"[viewer editor]", "[viewer editor]"},
 
 		cedar("permit (principal is Service, action, resource);"): {plain, plain},
 		permit(""): {all, all},
@@ -57,9 +62,11 @@ func TestServiceWithRoleOpensOnlyRoutesThatNameIt(t *testing.T) {
 		permit("unless { principal is Anonymous && " + atPrivate + " }"): {all, plain},
 		permit(`when { principal == Service::"editor" || principal is Service && ` + atPrivate + " }"): {
 			"[editor]", "[editor plain]"},
-		permit(`when { principal is Service } unless { principal in Group::"service/jobs" && ` + atPrivate + " }"): {
+		permit(`when { principal is Service } ` +
+			`unless { principal in Group::"service/jobs" && ` + atPrivate + " }"): {
 			plain, plain},
-		"allow: [{anyone: true}]\n" + cedar("forbid (principal is Anonymous, action, resource) when { "+atPrivate+" };"): {
+		"allow: [{anyone: true}]\n" +
+			cedar("forbid (principal is Anonymous, action, resource) when { "+atPrivate+" };"): {
 			all, plain},
 	} {
 		docs, err := resource.Parse("mesh.yaml", []byte(adminServicesMesh+rules))

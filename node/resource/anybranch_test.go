@@ -41,8 +41,8 @@ func TestReviewRefusesWritingRoleForAnyBranch(t *testing.T) {
 		repos   = "repository_id: ['1', '2']"
 		main    = repo + ", ref: refs/heads/main"
 		staging = repo + ", environment: staging"
-		accept  = "accept: [any_branch]"
 	)
+	accepted := ciSetup{claims: repo, role: "owners", more: "accept: [any_branch]"}
 	owner := func(claims string) ciSetup { return ciSetup{claims: claims, role: "owners"} }
 
 	for name, tc := range map[string]struct {
@@ -65,11 +65,12 @@ func TestReviewRefusesWritingRoleForAnyBranch(t *testing.T) {
 
 		"protected branch":               {before: owner(repo), after: owner(main)},
 		"viewer":                         {before: ciSetup{claims: main}, after: ciSetup{claims: repo}},
-		"accepted":                       {before: owner(main), after: ciSetup{claims: repo, role: "owners", more: accept}},
-		"acceptance is withdrawn":        {before: ciSetup{claims: repo, role: "owners", more: accept}, after: owner(repo)},
+		"accepted":                       {before: owner(main), after: accepted},
+		"acceptance is withdrawn":        {before: accepted, after: owner(repo)},
 		"stored rule is unchanged":       {before: owner(repo), after: owner(repo)},
 		"stored rule loses a repository": {before: owner(repos), after: owner(repo)},
-		"stored rule is demoted":         {before: owner(staging), after: ciSetup{claims: staging, role: "operators"}},
+		"stored rule is demoted": {before: owner(staging),
+			after: ciSetup{claims: staging, role: "operators"}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

@@ -144,7 +144,7 @@ func scopeOfSubject(sub string) Scope {
 	return pinnedIf(strings.HasSuffix(sub, ":run_phase:apply") || strings.HasSuffix(sub, ":operation:apply"))
 }
 
-// subjectField returns a value from a subject of the form NAME:VALUE:NAME:VALUE. A ref cannot contain a colon.
+// subjectField returns a value from a subject of the form NAME:VALUE:NAME:VALUE. Refs have no colons.
 func subjectField(sub, name string) (value string, found bool) {
 	parts := strings.Split(sub, ":")
 	for i := 0; i+1 < len(parts); i += 2 {

@@ -37,8 +37,8 @@ func JobOf(config *resource.Configuration, s *iapmeshv1.AdminSession) (job Job) 
 	jobs := rule.Jobs()
 	if jobs.Scope == claimrule.AnyBranch && config.HasWritingRole(service) {
 		job.Closed = fault.WithCode(fault.New(fault.Denied, "%s cannot change the mesh, because any branch or "+
-			"pull request satisfies its token rule: an owner must limit the rule to a protected branch, with claims "+
-			"such as {%s}", service.Ref(), jobs.Pin), diag.ErrorRoleRequired)
+			"pull request satisfies its token rule: an owner must limit the rule to a protected branch, with "+
+			"claims such as {%s}", service.Ref(), jobs.Pin), diag.ErrorRoleRequired)
 	}
 
 	// A rule with a ref pattern or an environment keeps a stored role whole. Operators and owners manage users.
@@ -50,8 +50,8 @@ func JobOf(config *resource.Configuration, s *iapmeshv1.AdminSession) (job Job) 
 
 // RefuseUnreviewed returns the error for a call that an Unreviewed job may not make.
 func RefuseUnreviewed(name, action string) error {
-	return fault.WithCode(fault.New(fault.Denied, "%q can reveal users or their requests, and any branch or pull "+
-		"request can sign in as %s: use a token rule for a protected branch or a schedule", action, name),
+	return fault.WithCode(fault.New(fault.Denied, "%q can reveal users or their requests, and any branch or "+
+		"pull request can sign in as %s: use a token rule for a protected branch or a schedule", action, name),
 		diag.ErrorRoleRequired)
 }
 

@@ -47,7 +47,7 @@ func TestNoticesFlagRiskyConfiguration(t *testing.T) {
 		adminOnly, key bool
 		want           string
 	}{
-		"remedy":                {route: other + "{repository: shop}}]}", want: "set admin_only: true in tokens[0]"},
+		"remedy":                {route: other + "{repository: shop}}]}", want: "admin_only: true in tokens[0]"},
 		"displaces":             {route: other + "{repository: shop}}]}", want: "lose the access of Service/shop"},
 		"admin_only beside one": {route: users + other + "{repository: shop}}]}", adminOnly: true},
 		"another repository":    {route: other + "{repository: blog}}]}"},

@@ -15,8 +15,8 @@ import (
 // namesShown is the maximum number of routes or Services listed in one notice.
 const namesShown = 8
 
-// displacedServices finds the Services with an administrative role that take over the tokens of other Services
-// at applications.
+// displacedServices finds the Services with an administrative role that take over the tokens of other
+// Services at applications.
 func (r *review) displacedServices() (notices []Notice) {
 	for _, name := range slices.Sorted(maps.Keys(r.config.Services)) {
 		s := r.config.Services[name]
