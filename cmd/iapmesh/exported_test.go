@@ -1,6 +1,7 @@
 package main
 
 import (
+	"regexp"
 	"strings"
 	"testing"
 
@@ -18,6 +19,10 @@ func TestExportedConfigCanBeEditedAndAppliedRepeatedly(t *testing.T) {
 	second, _ := line.run("get", "all", "-o", "yaml")
 	titled := func(file, title string) string { return strings.Replace(file, "title: One", "title: "+title, 1) }
 	apply := []string{"apply", "-f", "-"}
+	allowingNewest := func() []string {
+		history, _ := line.run("history", "route/kept")
+		return append(apply, "--allow-revert", regexp.MustCompile(`(?m)^\d+\.\d+`).FindString(history))
+	}
 
 	line.expectOutput(0, "update", titled(export, "Two"), apply...)
 	line.expectOutput(0, "unchanged", titled(export, "Two"), apply...)
@@ -49,13 +54,15 @@ func TestExportedConfigCanBeEditedAndAppliedRepeatedly(t *testing.T) {
 	line.expectOutput(1, "somebody changed it", strings.Replace(plain, "By hand", "Six", 1), apply...)
 	for _, command := range [][]string{{"apply"}, {"apply", "--dry-run"}, {"diff", "--requests", "0"}} {
 		line.expectOutput(1, "would revert 1 later change", keptRoute+"title: By hand\n",
-			append(command, "-f", "-", "--refuse-reverts")...)
+			append(command, "-f", "-")...)
 	}
-	line.expectOutput(2, "only be used with --refuse-reverts", "", "apply", "-f", "-", "--allow-revert", "1.1")
+	line.expectOutput(1, "would revert", keptRoute+"title: By hand\n", "apply", "-f", "-", "--allow-revert", "1.1")
+	line.expectOutput(2, "--allow-revert", "", "apply", "-f", "-", "--allow-revert", "all")
 
 	// Once the route is back at its base, the export applies again, but as a revert.
-	line.expectOutput(0, "update", keptRoute+"title: By hand\n", apply...)
+	line.expectOutput(0, "update", keptRoute+"title: By hand\n", allowingNewest()...)
 	stale := strings.Replace(plain, "By hand", "Five", 1)
 	line.expectOutput(1, "would revert 1 later change", stale, append(apply, "--refuse-reverts")...)
-	line.expectOutput(0, "which reverts revision", stale, apply...)
+	line.expectOutput(1, "add --allow-revert "+allowingNewest()[4], stale, apply...)
+	line.expectOutput(0, "which reverts revision", stale, allowingNewest()...)
 }

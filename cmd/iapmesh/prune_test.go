@@ -39,7 +39,8 @@ func TestApplyDiffAndDeleteWarnWhenRouteIsExposed(t *testing.T) {
 		line.expectOutput(0, "warning: Policy/old-rule is not in the files", keptRoute, append(command, "-f", "-")...)
 	}
 
-	line.expectOutput(0, "warning: Route/kept becomes public", "", "delete", "policy", "guard")
+	line.expectOutput(0, "warning: Route/kept becomes public", "", "delete", "policy", "guard",
+		"--allow-public", "kept")
 	line.expectOutput(0, "", keptRoute, "apply", "-f", "-", "--delete", "policy/old-rule")
 	line.expectOutput(0, "warning: Route/kept becomes public", keptRoute+"allow: [{anyone: true}]", "apply", "-f", "-")
 	line.expectOutput(0, "", keptRoute+"allow: [{anyone: true}]", "apply", "-f", "-")
@@ -82,9 +83,10 @@ func TestPruneListsDeletionsAndRequiresConfirmation(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	prune := []string{"apply", "-f", "-", "--prune"}
-	confirmed := []string{"apply", "-f", "-", "--prune", "--yes"}
-	line.expectOutput(0, "-name: guard", files, "diff", "-f", "-", "--prune", "--requests", "0")
+	prune := []string{"apply", "-f", "-", "--prune", "--allow-public", "kept"}
+	confirmed := append(prune, "--yes")
+	line.expectOutput(1, "-name: guard", files, "diff", "-f", "-", "--prune", "--requests", "0")
+	line.expectOutput(1, "add --allow-public kept", files, "apply", "-f", "-", "--prune", "--yes")
 	for _, want := range []string{"--prune deletes 1 resource:\n  Policy/guard", "Route/kept becomes public",
 		"Policy/guard has a forbid", "anyone, without a sign-in", "rerun the command with --yes"} {
 		line.expectOutput(1, want, files, prune...)

@@ -31,6 +31,7 @@ const (
 	Node             Kind = "node"             // identified by ID
 	Policy           Kind = "policy"           // identified by name
 	Region           Kind = "region"           // identified by name
+	Revision         Kind = "revision"         // a change to the configuration, as in 1.42
 	Route            Kind = "route"            // identified by name
 	Secret           Kind = "secret"           // identified by name
 	Upstream         Kind = "upstream"         // identified by URL, without a trailing slash

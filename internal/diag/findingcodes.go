@@ -5,7 +5,7 @@ const (
 	FindingRoutePublic     = "route_public"      // a route no longer requires a sign-in
 	FindingRouteMorePublic = "route_more_public" // a public route may allow more anonymous requests
 	FindingOpenProvider    = "open_provider"     // a route allows accounts that anyone may be able to create
-	FindingAddressPublic   = "address_public"    // a public route takes over another route's address
+	FindingAddressPublic   = "address_public"    // a removal makes a protected path public
 	FindingAddressRerouted = "address_rerouted"  // a route with other rules takes over an address
 	FindingForbidRemoved   = "forbid_removed"    // the change deletes a Policy that has a forbid
 )

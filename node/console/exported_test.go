@@ -54,10 +54,63 @@ func TestExportedFileCanBeUploadedRepeatedly(t *testing.T) {
 	apply(wantNoRevertWarning(upload()), http.StatusSeeOther)
 	a.sees(editor, "title: File")
 	a.appliesPreview(wantNoRevertWarning(a.submitsForm(editor, "yaml", openBilling+"title: Form\n")))
-	apply(upload().formSays(t, http.StatusOK, warning, "by "+ana), http.StatusSeeOther)
+	reverting := upload().formSays(t, http.StatusOK, "Refused unless you confirm", warning, "by "+ana)
+	apply(reverting, http.StatusBadRequest)
+	a.sees(editor, "title: Form")
+	a.selectsConfirmation(reverting).formSays(t, http.StatusSeeOther)
 
 	a.sees(editor, "title: File")
-	a.submitsForm(editor, "yaml", openBilling+"title: Form\n").formSays(t, http.StatusOK, warning)
+	a.appliesPreview(a.submitsForm(editor, "yaml", openBilling+"title: Form\n").formSays(t, http.StatusOK, warning))
 	undo := regexp.MustCompile(`/access/history/[\d.]+`).FindString(a.get("/access/history").html)
 	wantNoRevertWarning(a.submitsForm(undo))
+}
+
+// selectsConfirmation selects a preview's checkbox, and presses the apply button.
+func (a *consoleUser) selectsConfirmation(preview consolePage) consolePage {
+	a.t.Helper()
+	return a.posts("/access/change", append(a.confirmation(preview), "confirm", preview.field(a.t, "confirm"))...)
+}
+
+func TestDownloadsCannotOverwriteLaterChanges(t *testing.T) {
+	t.Parallel()
+	tier.Long(t)
+
+	mesh := nodetest.StartWithConsole(t, "eu-west")
+	a := signIn(t, mesh, mesh.In("eu-west"), ana)
+	mesh.Apply(openBilling)
+
+	const editor = "/access/resources/Route/billing"
+	upload := func(file string) consolePage { return a.posts("/access/change", "file", file) }
+	downloaded := a.get(editor+"/download").formSays(t, http.StatusOK, "# base: ", "# export: ").html
+	upload(downloaded+"title: One\n").formSays(t, http.StatusOK, "Review this change")
+
+	preview := a.submitsForm(editor, "yaml", openBilling+"title: Form\n")
+	proposed := a.posts("/access/change/download", a.confirmation(preview)...).
+		formSays(t, http.StatusOK, "# base: ", "title: Form").html
+	a.appliesPreview(preview)
+	upload(downloaded+"title: One\n").formSays(t, http.StatusConflict, "changed it since you read it")
+
+	t.Log("the YAML of a preview is current until a change other than its own")
+	proposed = strings.Replace(proposed, "title: Form", "title: Git", 1)
+	upload(proposed).formSays(t, http.StatusOK, "Review this change")
+	mesh.Apply(openBilling + "title: Other\n")
+	upload(proposed).formSays(t, http.StatusConflict, "changed it since you read it")
+}
+
+func TestDeletionThatMakesPathPublicNeedsItsCheckbox(t *testing.T) {
+	t.Parallel()
+	tier.Long(t)
+
+	mesh := nodetest.StartWithConsole(t, "eu-west")
+	a := signIn(t, mesh, mesh.In("eu-west"), ana)
+	mesh.Apply(`{kind: Route, name: shop, hosts: [shop.localhost], answer: {status: 200}, allow: [{anyone: true}]}
+--- {kind: Route, name: admin, hosts: [shop.localhost], path: /admin, answer: {status: 200}}`)
+
+	const editor = "/access/resources/Route/admin"
+	preview := a.submitsForm(editor+"/delete").formSays(t, http.StatusOK, "Refused unless you confirm",
+		"anyone can send GET /admin", "Make protected paths of route admin public")
+	a.confirmsPreview(preview).formSays(t, http.StatusBadRequest, "select every confirmation")
+	a.sees(editor, "path: /admin")
+
+	a.selectsConfirmation(preview).formSays(t, http.StatusSeeOther)
 }

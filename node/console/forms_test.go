@@ -37,7 +37,7 @@ func (a *consoleUser) confirmsPreview(preview consolePage) consolePage {
 func (a *consoleUser) confirmation(preview consolePage) []string {
 	a.t.Helper()
 	fields := []string{"do", "apply", "reason", "<b>why</b>"}
-	for _, name := range []string{"again", "bases", "delete", "next", "reason_prefix"} {
+	for _, name := range []string{"again", "bases", "delete", "next", "reason_prefix", "export"} {
 		fields = append(fields, name, preview.field(a.t, name))
 	}
 	return fields
@@ -169,7 +169,9 @@ func TestRouteFormsChangeAccessDeleteRouteAndUndoDeletion(t *testing.T) {
 	a.sees(newest, "-name: billing", ana)
 	a.appliesPreview(a.submitsForm(newest))
 	a.sees(newest, "already undone")
-	if after := a.get(editor + "/download").html; after != before {
+	exportID := regexp.MustCompile(`# export: \w+`)
+	after := a.get(editor + "/download").html
+	if exportID.ReplaceAllString(after, "") != exportID.ReplaceAllString(before, "") {
 		t.Errorf("billing after undoing its deletion:\n%s\nwant:\n%s", after, before)
 	}
 }

@@ -97,7 +97,7 @@ func (s *configServer) GetResources(
 func (s *configServer) DeleteResource(
 	ctx context.Context, req *iapmeshv1.DeleteResourceRequest,
 ) (*iapmeshv1.DeleteResourceResponse, error) {
-	ref, applyReq := resource.Ref{Kind: req.Kind, Name: req.Name}, new(iapmeshv1.ApplyRequest)
+	ref, applyReq := resource.Ref{Kind: req.Kind, Name: req.Name}, &iapmeshv1.ApplyRequest{Confirm: req.Confirm}
 	if req.Owner != nil {
 		applyReq.Owners = map[string]string{ref.String(): req.GetOwner()}
 	}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/hex"
 	"errors"
+	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/confighistory"
 	"github.com/iapmesh/iapmesh/internal/diag/finding"
@@ -140,8 +141,12 @@ func (a *applyRun) commit(ctx context.Context) (err error) {
 			return err
 		}
 
-		t.Record(a.checked.action, by, map[string]string{"reason": req.Reason,
-			"manifest": hex.EncodeToString(a.applied.Digest[:]), "changes": a.applied.summary()})
+		details := map[string]string{"reason": req.Reason, "manifest": hex.EncodeToString(a.applied.Digest[:]),
+			"changes": a.applied.summary()}
+		if len(a.checked.confirmed) > 0 {
+			details["confirmed"] = strings.Join(a.checked.confirmed, ", ")
+		}
+		t.Record(a.checked.action, by, details)
 		if !a.applied.changed() {
 			return nil
 		}
@@ -183,7 +188,7 @@ func (a *applyRun) accept(t *txn.Tx) error {
 		return err
 	}
 
-	if err := finding.Refuse(checked.findings); err != nil {
+	if err := checked.refusal(a.proposal.Request.DryRun); err != nil {
 		return err
 	}
 

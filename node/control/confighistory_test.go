@@ -51,8 +51,7 @@ func (w *historyWorld) RegisterService(_ *grpc.ServiceDesc, impl any) {
 
 func (w *historyWorld) send(req *iapmeshv1.ApplyRequest) store.Revision {
 	w.t.Helper()
-	applied, err := w.Apply(w.t.Context(), "admin/ana", req)
-	must.Do(w.t, err)
+	applied := w.applyConfirmed("admin/ana", req)
 	w.clock.advance(time.Millisecond)
 	return applied.Revision
 }

@@ -202,6 +202,9 @@ type checkedChange struct {
 
 	reapplied     []*iapmeshv1.Resource // see changelog.Comparison
 	interruptions finding.List          // sessions interrupted on other routes; see namedGroupFindings
+
+	deliberate map[*iapmeshv1.Finding]bool // see changelog.Comparison
+	confirmed  []string                    // the values of ApplyRequest.confirm that the change needs
 }
 
 func (c *Controller) check(t *txn.Tx, from *iapmeshv1.Manifest, r request) (*checkedChange, error) {
@@ -265,6 +268,7 @@ func (c *Controller) check(t *txn.Tx, from *iapmeshv1.Manifest, r request) (*che
 		return nil, fault.New(fault.Unavailable, "review the configuration: %w", err)
 	}
 
+	out.checkConfirmations(r.proposal)
 	out.from, out.before, out.owners = from, t.View.Config.Digest, owned
 	out.adopted = owned.assign(out.changes, r.owners)
 	return out, nil

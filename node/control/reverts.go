@@ -31,6 +31,7 @@ func (c *checkedChange) compareWithHistory(ctx context.Context, s store.Reader, 
 	}
 
 	c.findings, c.reapplied = slices.Concat(compared.Reverts, handovers, c.findings), compared.Reapplied
+	c.deliberate = compared.Deliberate
 	return nil
 }
 

@@ -14,6 +14,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/confighistory"
 	"github.com/iapmesh/iapmesh/internal/diag"
+	"github.com/iapmesh/iapmesh/internal/diag/confirm"
+	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -45,8 +47,21 @@ func (w *writersFixture) RegisterService(_ *grpc.ServiceDesc, impl any) {
 
 // write runs a step such as "ana file a,b". The three words are the writer, the method, and the zone's
 // parents ("-" deletes the zone). With a fourth word, "old", the step is recorded the way release 0.5
-// records it.
+// records it. It confirms any revert.
 func (w *writersFixture) write(zone, step string, dryRun bool) *iapmeshv1.ApplyResponse {
+	w.t.Helper()
+	resp, err := w.attempt(zone, step, dryRun, nil)
+	if confirm.IsMissing(err) {
+		resp, err = w.attempt(zone, step, dryRun, fault.InfoOf(err).Objects)
+	}
+	must.Do(w.t, err)
+	return resp
+}
+
+// attempt is like write, but confirms only the given values, and returns the leader's error.
+func (w *writersFixture) attempt(
+	zone, step string, dryRun bool, confirmed []string,
+) (*iapmeshv1.ApplyResponse, error) {
 	w.t.Helper()
 	w.clock.advance(time.Second)
 	words, ref := strings.Fields(step), "Zone/"+zone
@@ -57,17 +72,25 @@ func (w *writersFixture) write(zone, step string, dryRun bool) *iapmeshv1.ApplyR
 		req = apply(w.t, zones(zone)+"parents: ["+parents+"]\n")
 	}
 	req.Reason, req.DryRun = "because of "+who, dryRun
+	req.Confirm = confirmed
 
 	switch how {
 	case "gap":
 		w.forgetLastChange()
-		return nil
+		return nil, nil
 	case "file":
 		req.FromFiles = true
 	case "export1", "export2":
 		req.FromFiles, req.Exports = true, map[string]string{ref: how}
 	case "no-id":
 		req.FromFiles, req.Exports = true, map[string]string{ref: confighistory.NoExportID + confighistory.NewExportID()}
+	case "current": // an export without an ID, whose base is the current version
+		req.FromFiles, req.Exports = true, map[string]string{}
+		req.Base = must.Get(w.Resources(w.t.Context(), "Zone", zone)).Hashes
+		confighistory.IdentifyExport(req)
+	case "pinned": // a handwritten file, as --prune sends it
+		req.FromFiles, req.Base = true, must.Get(w.Resources(w.t.Context(), "Zone", zone)).Hashes
+	case "api":
 	case "rename":
 		req.FromFiles, req.Delete = true, []string{ref}
 		req.Resources = apply(w.t, zones(zone+"-2")+"parents: ["+parents+"]\n").Resources
@@ -93,12 +116,10 @@ func (w *writersFixture) write(zone, step string, dryRun bool) *iapmeshv1.ApplyR
 		ctx, req.DryRun = txn.WithRole(ctx, keyring.Viewer), true
 	}
 	resp, err := w.config.Apply(ctx, req)
-	must.Do(w.t, err)
-
-	if len(words) > 3 {
+	if err == nil && len(words) > 3 {
 		w.forgetVia()
 	}
-	return resp
+	return resp, err
 }
 
 func writerName(who string) string {
@@ -227,7 +248,9 @@ func TestApplyWarnsWhenItRevertsRestore(t *testing.T) {
 	w.set(titledRoute("r", "B"))
 	restored := w.restoreSnapshot(snapshot)
 
-	got := must.Get(w.Apply(t.Context(), "admin/ana", apply(t, titledRoute("r", "B")))).Warnings
+	req := apply(t, titledRoute("r", "B"))
+	req.Confirm = []string{diag.Revision.Ref(restored.String())}
+	got := must.Get(w.Apply(t.Context(), "admin/ana", req)).Warnings
 	want := fmt.Sprintf("title, which reverts revision %s by a snapshot restore", restored)
 	if !strings.Contains(strings.Join(got, "\n"), want) {
 		t.Errorf("the warnings are %q, want %q", got, want)
@@ -366,7 +389,7 @@ cedar: |
 		t.Helper()
 		w.clock.advance(time.Second)
 		req.FromFiles = true
-		got := strings.Join(must.Get(w.Apply(t.Context(), "service/ci", req)).Warnings, "\n")
+		got := strings.Join(w.applyConfirmed("service/ci", req).Warnings, "\n")
 		if !strings.Contains(got, revert) || strings.Contains(got, "revert") != (revert != "") {
 			t.Errorf("the warnings are %q, want %q", got, revert)
 		}
@@ -406,9 +429,9 @@ cedar: |
 
 	t.Log("the route is recreated after an administrator deleted it, and then with another host")
 	ci(apply(t, route), "")
-	must.Get(w.Apply(t.Context(), "admin/ana", prune))
+	w.applyConfirmed("admin/ana", prune)
 	ci(apply(t, route), "creates the resource again")
-	must.Get(w.Apply(t.Context(), "admin/ana", prune))
+	w.applyConfirmed("admin/ana", prune)
 	ci(apply(t, strings.Replace(route, "crm.", "other.", 1)), "")
 }
 

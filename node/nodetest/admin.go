@@ -88,7 +88,15 @@ func (m *Mesh) ApplyWithoutWaiting(yaml string) *iapmeshv1.Rollout {
 		req.Resources = append(req.Resources, &iapmeshv1.Resource{Kind: d.Ref().Kind, Name: d.Ref().Name,
 			Spec: d.JSON, Source: d.Source})
 	}
-	return call(m, "apply", iapmeshv1.ConfigServiceClient.Apply, req).GetRollout()
+
+	// A test states the configuration that it wants, whatever other writers have done in between.
+	resp, err := try(m, iapmeshv1.ConfigServiceClient.Apply, req)
+	if fault.CodeOf(err) == diag.ErrorRevertRefused {
+		req.Confirm = fault.InfoOf(err).Objects
+		resp, err = try(m, iapmeshv1.ConfigServiceClient.Apply, req)
+	}
+	m.must("apply", err)
+	return resp.GetRollout()
 }
 
 // AwaitRollout waits until a change is in force on every node that reports.

@@ -32,9 +32,7 @@ func (c *Configuration) WideningFindings(before *Configuration) (warnings findin
 			warnings = append(warnings, finding.New(code, r.Ref().String()+" "+effect, diag.Route.Ref(r.Name)))
 		}
 	}
-	for _, old := range before.Routes {
-		warnings = append(warnings, c.fallsThrough(old, before)...)
-	}
+	warnings = append(warnings, newRemovals(before, c).findings()...)
 
 	kept := slices.DeleteFunc(slices.Clone(before.Routes), func(r *Route) bool { return c.Route(r.Name) == nil })
 	deleted := before.textsOn(kept, true, func(ref Ref) bool {
@@ -105,34 +103,6 @@ func widenedBy(now, was policy.Exposure) (why []string) {
 		why = append(why, "no longer denied by "+someOf(forbids))
 	}
 	return why
-}
-
-// fallsThrough finds the addresses of a deleted or moved route that are now served by a route with a shorter
-// path or a wildcard. The old route's rules no longer protect them.
-func (c *Configuration) fallsThrough(old *Route, before *Configuration) (warnings finding.List) {
-	if c.docs[old.Ref()].Hash == before.docs[old.Ref()].Hash {
-		return nil
-	}
-	for _, host := range old.Hosts {
-		successor := c.Match(host, old.prefix())
-		if successor == nil || successor.Name == old.Name {
-			continue
-		}
-		if successor.prefix() == old.prefix() && slices.Contains(successor.Hosts, host) {
-			continue // an exact replacement, as after a rename; becomesPublic checks that
-		}
-
-		code, effect := diag.FindingAddressRerouted, "falls under different rules"
-		if len(c.exposure(successor).Permits()) > 0 {
-			code, effect = diag.FindingAddressPublic, "may become public"
-		}
-		text := fmt.Sprintf("%s %s: its requests go to %s instead of %s", old.place(host), effect,
-			successor.Ref(), old.Ref())
-		warnings = append(warnings, finding.New(code, text, diag.Route.Ref(old.Name),
-			diag.Route.Ref(successor.Name),
-			diag.Address.Ref(old.place(host))))
-	}
-	return warnings
 }
 
 // place returns the route's address on one of its hosts, for use in messages.

@@ -73,7 +73,7 @@ func TestWideningsReportChangesThatWidenAccess(t *testing.T) {
 		"more methods":             {appRoute("allow: [{anyone: true, methods: read}]"), public, more},
 		"another host":             {public, strings.Replace(public, "[app.", "[b.example.com, app.", 1), "now at b.example.com/"},
 		"a shorter path":           {public + "path: /a\n", public, "now at app.example.com/"},
-		"a route below goes":       {public + admin, public, "app.example.com/admin may become public"},
+		"a route below goes":       {public + admin, public, "app.example.com/admin becomes public"},
 		"below a private one":      {private + admin, private, "its requests go to Route/app instead of Route/admin"},
 		"a forbid for users goes":  {private + cedarPolicy("f", `forbid (principal in Group::"a/b", action, resource)`), private, "Policy/f has a forbid"},
 		"no longer for Kubernetes": {public + "assertion: {claim_headers: {Impersonate-User: email}}\n", public, becomes},

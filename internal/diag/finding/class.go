@@ -67,14 +67,14 @@ var classifications = map[string]Classification{
 	diag.FindingLiteralSecret:   {Refused, "the configuration and its history are not encrypted"},
 	diag.FindingPrivateKey:      {Harmless, "only owners can read the key, and each read is audited"},
 
-	diag.FindingRevert:          {Harmless, "can restore access that another writer removed"},
-	diag.FindingInheritedRevert: {Harmless, "can restore access that another writer removed"},
-	diag.FindingAddressPublic:   {Harmless, "opens a protected path although no rule was edited"},
+	diag.FindingRevert:          {Confirmed, "can restore access that another writer removed"},
+	diag.FindingInheritedRevert: {Confirmed, "can restore access that another writer removed"},
+	diag.FindingAddressPublic:   {Confirmed, "opens a protected path although no rule was edited"},
 
 	diag.FindingRoutePublic:     {Harmless, "the change itself says anyone, or has a permit for anonymous callers"},
 	diag.FindingRouteMorePublic: {Harmless, "the change edits a route that its author has made public"},
-	diag.FindingAddressRerouted: {Harmless, "the address still needs a sign-in, and a rule that allows the user"},
-	diag.FindingForbidRemoved:   {Harmless, "deleting a Policy is how a forbid is lifted"},
+	diag.FindingAddressRerouted: {Harmless, "no protected path becomes public, so users still need a rule that allows them"},
+	diag.FindingForbidRemoved:   {Harmless, "that is how a forbid is lifted; a path that becomes public has its own code"},
 	diag.FindingAdminRole:       {Harmless, "reports the roles that the change itself assigns"},
 	diag.FindingHandover:        {Harmless, "changes who manages a resource; a revert has its own code"},
 

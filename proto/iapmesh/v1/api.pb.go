@@ -2727,7 +2727,12 @@ type ApplyRequest struct {
 	// separate writer when the leader detects reverts. If empty, it is inferred from the other fields. In a dry
 	// run, "service/NAME" reports the reverts that would be detected for that Service. A leader running release
 	// 0.5 ignores this field.
-	Via           string `protobuf:"bytes,9,opt,name=via,proto3" json:"via,omitempty"`
+	Via string `protobuf:"bytes,9,opt,name=via,proto3" json:"via,omitempty"`
+	// Confirms findings that would otherwise make the leader refuse the change: "revision/1.42" allows reverting
+	// that revision, and "route/NAME" allows a removal to make that route's paths public. A dry run is not
+	// refused, and reports the missing values in Finding.confirmation. Unneeded values are ignored. A leader
+	// running release 0.8 ignores this field, and only warns.
+	Confirm       []string `protobuf:"bytes,10,rep,name=confirm,proto3" json:"confirm,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2823,6 +2828,13 @@ func (x *ApplyRequest) GetVia() string {
 		return x.Via
 	}
 	return ""
+}
+
+func (x *ApplyRequest) GetConfirm() []string {
+	if x != nil {
+		return x.Confirm
+	}
+	return nil
 }
 
 type ApplyResponse struct {
@@ -3306,7 +3318,8 @@ type DeleteResourceRequest struct {
 	Kind  string                 `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`
 	Name  string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
 	// If set, even to an empty string, the resource is kept if it has a different owner.
-	Owner         *string `protobuf:"bytes,3,opt,name=owner,proto3,oneof" json:"owner,omitempty"`
+	Owner         *string  `protobuf:"bytes,3,opt,name=owner,proto3,oneof" json:"owner,omitempty"`
+	Confirm       []string `protobuf:"bytes,4,rep,name=confirm,proto3" json:"confirm,omitempty"` // see ApplyRequest.confirm
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3360,6 +3373,13 @@ func (x *DeleteResourceRequest) GetOwner() string {
 		return *x.Owner
 	}
 	return ""
+}
+
+func (x *DeleteResourceRequest) GetConfirm() []string {
+	if x != nil {
+		return x.Confirm
+	}
+	return nil
 }
 
 type DeleteResourceResponse struct {
@@ -4962,7 +4982,7 @@ const file_iapmesh_v1_api_proto_rawDesc = "" +
 	"\x05force\x18\x04 \x01(\bR\x05force\"f\n" +
 	"\x19RotateSigningKeysResponse\x12\x1a\n" +
 	"\brotating\x18\x01 \x03(\tR\brotating\x12-\n" +
-	"\arollout\x18\x02 \x01(\v2\x13.iapmesh.v1.RolloutR\arollout\"\xa3\x04\n" +
+	"\arollout\x18\x02 \x01(\v2\x13.iapmesh.v1.RolloutR\arollout\"\xbd\x04\n" +
 	"\fApplyRequest\x122\n" +
 	"\tresources\x18\x01 \x03(\v2\x14.iapmesh.v1.ResourceR\tresources\x12\x17\n" +
 	"\adry_run\x18\x02 \x01(\bR\x06dryRun\x126\n" +
@@ -4973,7 +4993,9 @@ const file_iapmesh_v1_api_proto_rawDesc = "" +
 	"from_files\x18\x06 \x01(\bR\tfromFiles\x12?\n" +
 	"\aexports\x18\a \x03(\v2%.iapmesh.v1.ApplyRequest.ExportsEntryR\aexports\x12<\n" +
 	"\x06owners\x18\b \x03(\v2$.iapmesh.v1.ApplyRequest.OwnersEntryR\x06owners\x12\x10\n" +
-	"\x03via\x18\t \x01(\tR\x03via\x1a7\n" +
+	"\x03via\x18\t \x01(\tR\x03via\x12\x18\n" +
+	"\aconfirm\x18\n" +
+	" \x03(\tR\aconfirm\x1a7\n" +
 	"\tBaseEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value:\x028\x01\x1a:\n" +
@@ -5032,11 +5054,12 @@ const file_iapmesh_v1_api_proto_rawDesc = "" +
 	"\tterraform\x18\x03 \x01(\bR\tterraform\x12-\n" +
 	"\x12ingress_controller\x18\x04 \x01(\tR\x11ingressController\x12\x1f\n" +
 	"\vshared_with\x18\x05 \x01(\tR\n" +
-	"sharedWith\"d\n" +
+	"sharedWith\"~\n" +
 	"\x15DeleteResourceRequest\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x19\n" +
-	"\x05owner\x18\x03 \x01(\tH\x00R\x05owner\x88\x01\x01B\b\n" +
+	"\x05owner\x18\x03 \x01(\tH\x00R\x05owner\x88\x01\x01\x12\x18\n" +
+	"\aconfirm\x18\x04 \x03(\tR\aconfirmB\b\n" +
 	"\x06_owner\"\xa8\x01\n" +
 	"\x16DeleteResourceResponse\x12-\n" +
 	"\arollout\x18\x01 \x01(\v2\x13.iapmesh.v1.RolloutR\arollout\x12\x1a\n" +

@@ -387,15 +387,18 @@ func (x *Warning) GetCausedBy() string {
 	return ""
 }
 
-// Finding is a warning about a change. A finding that stops the change is returned as an error with the same code.
+// Finding is a warning about a change. A finding that stops the change is returned as an error with the same
+// code, except that a dry run returns the findings that the request can confirm.
 type Finding struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Code          string                 `protobuf:"bytes,1,opt,name=code,proto3" json:"code,omitempty"`              // a stable identifier of the problem
-	Objects       []string               `protobuf:"bytes,2,rep,name=objects,proto3" json:"objects,omitempty"`        // the affected objects as KIND/NAME; the first is the one to correct
-	Incomplete    bool                   `protobuf:"varint,3,opt,name=incomplete,proto3" json:"incomplete,omitempty"` // true if the problem may affect more objects than are listed
-	Text          string                 `protobuf:"bytes,4,opt,name=text,proto3" json:"text,omitempty"`              // a human-readable description; the wording may change
-	Unproven      bool                   `protobuf:"varint,5,opt,name=unproven,proto3" json:"unproven,omitempty"`     // true if a rule's analysis was inconclusive, which `apply --strict` treats as an error
-	Revision      string                 `protobuf:"bytes,6,opt,name=revision,proto3" json:"revision,omitempty"`      // for the code "revert": the change that is reverted, as `iapmesh history` shows it
+	state      protoimpl.MessageState `protogen:"open.v1"`
+	Code       string                 `protobuf:"bytes,1,opt,name=code,proto3" json:"code,omitempty"`              // a stable identifier of the problem
+	Objects    []string               `protobuf:"bytes,2,rep,name=objects,proto3" json:"objects,omitempty"`        // the affected objects as KIND/NAME; the first is the one to correct
+	Incomplete bool                   `protobuf:"varint,3,opt,name=incomplete,proto3" json:"incomplete,omitempty"` // true if the problem may affect more objects than are listed
+	Text       string                 `protobuf:"bytes,4,opt,name=text,proto3" json:"text,omitempty"`              // a human-readable description; the wording may change
+	Unproven   bool                   `protobuf:"varint,5,opt,name=unproven,proto3" json:"unproven,omitempty"`     // true if a rule's analysis was inconclusive, which `apply --strict` treats as an error
+	Revision   string                 `protobuf:"bytes,6,opt,name=revision,proto3" json:"revision,omitempty"`      // for the code "revert": the change that is reverted, as `iapmesh history` shows it
+	// In a dry run, the value that ApplyRequest.confirm lacks. The leader refuses to apply the change without it.
+	Confirmation  string `protobuf:"bytes,7,opt,name=confirmation,proto3" json:"confirmation,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -472,6 +475,13 @@ func (x *Finding) GetRevision() string {
 	return ""
 }
 
+func (x *Finding) GetConfirmation() string {
+	if x != nil {
+		return x.Confirmation
+	}
+	return ""
+}
+
 var File_iapmesh_v1_warning_proto protoreflect.FileDescriptor
 
 const file_iapmesh_v1_warning_proto_rawDesc = "" +
@@ -492,7 +502,7 @@ const file_iapmesh_v1_warning_proto_rawDesc = "" +
 	"incomplete\x12\x17\n" +
 	"\acut_off\x18\n" +
 	" \x01(\bR\x06cutOff\x12\x1b\n" +
-	"\tcaused_by\x18\v \x01(\tR\bcausedBy\"\xa3\x01\n" +
+	"\tcaused_by\x18\v \x01(\tR\bcausedBy\"\xc7\x01\n" +
 	"\aFinding\x12\x12\n" +
 	"\x04code\x18\x01 \x01(\tR\x04code\x12\x18\n" +
 	"\aobjects\x18\x02 \x03(\tR\aobjects\x12\x1e\n" +
@@ -501,7 +511,8 @@ const file_iapmesh_v1_warning_proto_rawDesc = "" +
 	"incomplete\x12\x12\n" +
 	"\x04text\x18\x04 \x01(\tR\x04text\x12\x1a\n" +
 	"\bunproven\x18\x05 \x01(\bR\bunproven\x12\x1a\n" +
-	"\brevision\x18\x06 \x01(\tR\brevision*\xb4\f\n" +
+	"\brevision\x18\x06 \x01(\tR\brevision\x12\"\n" +
+	"\fconfirmation\x18\a \x01(\tR\fconfirmation*\xb4\f\n" +
 	"\vWarningKind\x12\x1c\n" +
 	"\x18WARNING_KIND_UNSPECIFIED\x10\x00\x12\x1c\n" +
 	"\x18WARNING_KIND_RESTORATION\x10\x01\x12\x1d\n" +

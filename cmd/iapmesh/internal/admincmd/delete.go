@@ -8,6 +8,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/internal/diag/confirm"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -18,12 +19,15 @@ import (
 // NewDeleteCommand returns the command "iapmesh delete".
 func NewDeleteCommand(c *cli.Context) *cobra.Command {
 	node := &iapmeshv1.RemoveNodeRequest{}
+	var public cli.AllowPublic
 	cmd := c.AddChangeFlags(&cobra.Command{
 		Use:   "delete TYPE NAME...",
 		Short: "Delete a resource, node, membership, connection or revocation",
 		Long: `Delete an object, given as TYPE NAME or TYPE/NAME.
 
-A configuration resource, such as a route, can be deleted only if no other resource refers to it.
+A configuration resource, such as a route, can be deleted only if no other resource refers to it. If the
+deletion would make a protected path public, because a public route takes over the address or loses a forbid,
+--allow-public must name the route that is protected now.
 
 Deleting a membership removes the user from the temporary group, including any extensions, or withdraws a
 pending request.
@@ -56,6 +60,10 @@ were deleted.`,
 			if strings.Contains(args[0], "/") {
 				return cli.Usagef("expected one TYPE/NAME: to delete several resources in one change, use " +
 					"\"iapmesh apply --delete\"")
+			}
+
+			if _, err := resource.CanonicalKind(args[0]); err != nil && len(public) > 0 {
+				return cli.Usagef("--allow-public can only be used with a configuration resource, such as a route")
 			}
 
 			kind := strings.TrimSuffix(strings.ToLower(args[0]), "s")
@@ -93,12 +101,14 @@ were deleted.`,
 				return cli.Hint(cli.Usage(err), "Users, devices, sessions, keys and administrators are revoked "+
 					"rather than deleted, for example with \"iapmesh revoke user\" or \"iapmesh revoke key\".")
 			}
-			return cli.HintNotFound(args[0], deleteResource(cmd.Context(), c, resource.Ref{Kind: kind, Name: args[1]}))
+			ref := resource.Ref{Kind: kind, Name: args[1]}
+			return cli.HintNotFound(args[0], deleteResource(cmd.Context(), c, ref, public.Confirmations()))
 		},
 	}, &node.Reason)
 
 	cmd.Flags().BoolVar(&node.AcceptLoss, "accept-loss", false,
 		"delete an aggregator even if it may hold the only copy of audit records")
+	public.AddFlag(cmd)
 	return cmd
 }
 
@@ -111,9 +121,13 @@ func deletableTypes() []string {
 	return names
 }
 
-func deleteResource(ctx context.Context, c *cli.Context, ref resource.Ref) error {
+func deleteResource(ctx context.Context, c *cli.Context, ref resource.Ref, confirmed []string) error {
 	resp, err := cli.Unary(ctx, c, iapmeshv1.ConfigServiceClient.DeleteResource,
-		&iapmeshv1.DeleteResourceRequest{Kind: ref.Kind, Name: ref.Name})
+		&iapmeshv1.DeleteResourceRequest{Kind: ref.Kind, Name: ref.Name, Confirm: confirmed})
+	if confirm.IsMissing(err) {
+		req := &iapmeshv1.ApplyRequest{Delete: []string{ref.String()}, Confirm: confirmed}
+		return cli.ExplainUnconfirmed(ctx, c, req, err)
+	}
 	if err != nil {
 		return err
 	}

@@ -16,6 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/confighistory"
 	"github.com/iapmesh/iapmesh/internal/diag"
+	"github.com/iapmesh/iapmesh/internal/diag/confirm"
 	"github.com/iapmesh/iapmesh/internal/diag/finding"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/release/compat"
@@ -53,8 +54,9 @@ script, pass --yes. The files must include the Settings and at least one route. 
 the resources that you have applied from files before, and reports the rest. Use it in CI, or as an editor.
 If either flag keeps a route that has left the files, it also keeps the policies with a forbid on that route.
 
-If the files restore what you last applied over someone's later change, apply warns about the revert.
-With --refuse-reverts, it applies nothing unless --allow-revert names the revision of that change.
+If the files would revert another writer's later change, nothing is applied unless --allow-revert names the
+revision of that change. If deleting or moving a route, or deleting a forbid, would make a protected path
+public, nothing is applied unless --allow-public names the route. --yes confirms neither.
 
 A new value in a deny or forbid rule is rejected if it can never match a request, and causes a warning if
 it is unlikely to match.
@@ -94,6 +96,7 @@ applied, and the error says who changed it.`,
 	deleteFlag(cmd, &a.req.Delete)
 	a.addPruneFlags(cmd)
 	a.reverts.addFlags(cmd)
+	a.public.AddFlag(cmd)
 	dryRunFlag(cmd, &a.req.DryRun)
 	cmd.Flags().BoolVar(&a.yes, "yes", false, "when pruning: do not ask for confirmation")
 	cmd.Flags().BoolVar(&a.strict, "strict", false, "apply nothing if a warning about a rule says \"not proven\"")
@@ -108,16 +111,14 @@ func NewDiffCommand(c *cli.Context) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "diff -f FILE", Short: "Show what apply would change, and who gains or loses access",
 		Long: `Check the files as apply does, and show what would change. The exit status is 0 whether or not there are
-changes. An explicit --timeout applies to the whole command.
+changes, and 1 if apply would refuse them. An explicit --timeout applies to the whole command.
 
 To find out who gains or loses access, diff evaluates the same requests against the current and the new
 configuration: a test request for each case that the rules distinguish, and recorded requests from the last 30
 days. Users are evaluated with the groups from their last sign-in. Use -o wide to list every affected user.
 
 For rules written in YAML, the test requests cover all cases. Where they cannot, as with some Cedar policies,
-the output says "not proven", and --strict makes the command exit with status 1.
-
-With --refuse-reverts, the exit status is also 1 if the files would revert another writer's change.`,
+the output says "not proven", and --strict makes the command exit with status 1.`,
 		Example: "  iapmesh diff -f mesh.yaml\n  iapmesh diff -f mesh.yaml --requests 0 -o json\n" +
 			"  iapmesh diff -f config/ --prune",
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -150,7 +151,7 @@ With --refuse-reverts, the exit status is also 1 if the files would revert anoth
 				return err
 			}
 
-			if err := a.checkOtherWriters(cmd.Context(), c, resp); err != nil {
+			if err := a.checkDryRun(cmd.Context(), c, resp); err != nil {
 				return err
 			}
 			if err := a.requireProof(resp.Findings, preview); err != nil {
@@ -168,6 +169,7 @@ With --refuse-reverts, the exit status is also 1 if the files would revert anoth
 	deleteFlag(cmd, &a.req.Delete)
 	a.addPruneFlags(cmd)
 	a.reverts.addFlags(cmd)
+	a.public.AddFlag(cmd)
 	cmd.Flags().StringVar(&a.appliedBy, "applied-by", "",
 		"with --prune-applied: show what this `SERVICE` would delete or revert, such as service/mesh-apply")
 	return cmd
@@ -181,6 +183,7 @@ type applyRun struct {
 	appliedBy    string
 	strict       bool
 	reverts      revertCheck
+	public       cli.AllowPublic
 
 	req          *iapmeshv1.ApplyRequest
 	pruned       []*iapmeshv1.Resource // the resources that --prune or --prune-applied deletes
@@ -196,7 +199,10 @@ func (a *applyRun) checkFlags() error {
 	if len(a.files) == 0 && a.prunes() {
 		return cli.Usagef("%s requires --filename", a.pruneFlag())
 	}
-	return cmp.Or(a.checkPruneFlags(), a.reverts.parseFlags())
+
+	reverts, err := a.reverts.confirmations()
+	a.req.Confirm = append(reverts, a.public.Confirmations()...)
+	return cmp.Or(a.checkPruneFlags(), err)
 }
 
 // pins reports whether the request must be pinned to the resource versions that the command has read.
@@ -221,7 +227,7 @@ func runApply(
 	}
 	req.Base, req.Exports, req.FromFiles, a.warned = in.bases, in.exports, true, map[string]bool{}
 	req.Via = cmp.Or(a.appliedBy, req.Via)
-	identifyExport(req)
+	confighistory.IdentifyExport(req)
 
 	if err := canonicalRefs(req.Delete); err != nil {
 		return nil, err
@@ -278,19 +284,12 @@ func (a *applyRun) send(ctx context.Context, c *cli.Context) (*iapmeshv1.ApplyRe
 	return resp, err
 }
 
-// identifyExport assigns an export ID to the resources that were exported without one. Otherwise the leader
-// would treat them as the caller's handwritten file, and would not detect when that file later reverts them.
-func identifyExport(req *iapmeshv1.ApplyRequest) {
-	id := confighistory.NoExportID + confighistory.NewExportID()
-	for ref := range req.Base {
-		req.Exports[ref] = cmp.Or(req.Exports[ref], id)
-	}
-}
-
 // sendApply makes one Apply call, and prints the warnings that have not been shown yet.
 func sendApply(ctx context.Context, c *cli.Context, a *applyRun, req *iapmeshv1.ApplyRequest) (*iapmeshv1.ApplyResponse, error) {
 	resp, err := cli.Unary(ctx, c, iapmeshv1.ConfigServiceClient.Apply, req)
 	switch {
+	case confirm.IsMissing(err):
+		return nil, cli.ExplainUnconfirmed(ctx, c, req, err)
 	case fault.Is(err, fault.Conflict) && a.pins():
 		return nil, cli.Hint(err, "Nothing was applied. If your file is an export, export the resource again and "+
 			"merge your changes into it, with its new \"# base:\" and \"# export:\" lines. To replace it "+
@@ -303,8 +302,11 @@ func sendApply(ctx context.Context, c *cli.Context, a *applyRun, req *iapmeshv1.
 		return nil, cli.Hint(err, "Nothing was applied.")
 	}
 
+	if req.DryRun {
+		a.reverts.require(resp.GetFindings(), req.Confirm)
+	}
 	for _, f := range resp.GetFindings() {
-		if !a.warned[f.Text] {
+		if !a.warned[f.Text] && f.Confirmation == "" { // checkDryRun reports the others as errors
 			c.Note("warning: %s", f.Text)
 		}
 		a.warned[f.Text] = true

@@ -46,18 +46,26 @@ func (a *applyRun) reportDryRun(ctx context.Context, c *cli.Context, resp *iapme
 		return err
 	}
 
-	if err := a.checkOtherWriters(ctx, c, resp); err != nil {
+	if err := a.checkDryRun(ctx, c, resp); err != nil {
 		return err
 	}
 	return a.requireProof(resp.Findings, nil)
 }
 
-// checkOtherWriters fails if the dry run would discard another writer's change that the flags protect.
-func (a *applyRun) checkOtherWriters(ctx context.Context, c *cli.Context, dryRun *iapmeshv1.ApplyResponse) error {
+// checkDryRun fails if a dry run shows that the change lacks a confirmation, or discards another writer's
+// requirement.
+func (a *applyRun) checkDryRun(ctx context.Context, c *cli.Context, dryRun *iapmeshv1.ApplyResponse) error {
 	if err := a.checkRequirements(dryRun); err != nil {
 		return err
 	}
-	return a.reverts.check(ctx, c, dryRun.Findings)
+	if err := cli.RefuseUnconfirmed(dryRun.Findings); err != nil || !a.reverts.refuse {
+		return err
+	}
+
+	// Check for support again, because during an upgrade an older control node may have become the leader and
+	// handled the dry run.
+	_, err := getWithWriters(ctx, c, "Settings", true)
+	return err
 }
 
 // dryRunFirst checks the change with a dry run before it is applied. It does so only if --strict or
@@ -77,7 +85,7 @@ func (a *applyRun) dryRunFirst(ctx context.Context, c *cli.Context, ask func(str
 	if err := a.requireProof(dryRun.Findings, nil); err != nil {
 		return cli.Hint(err, "Nothing was applied. Simplify the rules listed in the warnings, or omit --strict.")
 	}
-	if err := a.checkOtherWriters(ctx, c, dryRun); err != nil || len(a.pruned) == 0 {
+	if err := a.checkDryRun(ctx, c, dryRun); err != nil || len(a.pruned) == 0 {
 		return err
 	}
 	return confirmPrune(ctx, c, a, dryRun, ask)

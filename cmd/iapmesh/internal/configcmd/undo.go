@@ -1,6 +1,7 @@
 package configcmd
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -27,7 +28,8 @@ access, then asks for confirmation; in a script, pass --yes. The undo is a new c
 and audit record, and must pass the same checks as "iapmesh apply".
 
 Nothing is applied if one of the resources has changed since. An undo never restores a secret, a key or a
-revocation.`,
+revocation. If it would make a protected path public by removing a route or a forbid, --allow-public must
+name the route.`,
 		Example: `  iapmesh undo 1.48 --reason "wrong group" --wait
   iapmesh undo 1.48 --dry-run`,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -40,6 +42,7 @@ revocation.`,
 		},
 	}, &u.reason)
 	cmd.Flags().BoolVar(&u.yes, "yes", false, "do not ask for confirmation")
+	u.public.AddFlag(cmd)
 	cmd.Flags().BoolVar(&u.dryRun, "dry-run", false, "show the preview without applying anything")
 	return cmd
 }
@@ -48,6 +51,7 @@ revocation.`,
 type undoRun struct {
 	revision, reason string
 	yes, dryRun      bool
+	public           cli.AllowPublic
 	ask              func(string, bool) (string, error) // nil without a terminal
 	warned           []string                           // the warnings already shown
 }
@@ -62,8 +66,13 @@ func (u *undoRun) run(ctx context.Context, c *cli.Context) error {
 	if err != nil {
 		return err
 	}
+	refusal := cli.RefuseUnconfirmed(resp.Findings)
 	if u.dryRun {
-		return printChanges(c, resp, preview, func(t *cli.Table) { t.Line("dry run: nothing was applied") })
+		err := printChanges(c, resp, preview, func(t *cli.Table) { t.Line("dry run: nothing was applied") })
+		return cmp.Or(err, refusal)
+	}
+	if refusal != nil {
+		return refusal
 	}
 	if err := u.confirm(); err != nil {
 		return err
@@ -138,6 +147,7 @@ func (u *undoRun) apply(
 ) (*iapmeshv1.ApplyResponse, error) {
 	req := proto.CloneOf(undo.Request)
 	req.DryRun = dryRun
+	req.Confirm = u.public.Confirmations()
 
 	resp, err := cli.Unary(ctx, c, iapmeshv1.ConfigServiceClient.Apply, req)
 	switch {
@@ -152,9 +162,9 @@ func (u *undoRun) apply(
 
 	resp.Warnings = slices.Concat(undo.Warnings, resp.Warnings)
 	resp.Findings = slices.Concat(undo.Findings, resp.Findings)
-	for _, text := range resp.Warnings {
-		if !slices.Contains(u.warned, text) {
-			c.Note("warning: %s", text)
+	for _, f := range resp.Findings {
+		if !slices.Contains(u.warned, f.Text) && f.Confirmation == "" {
+			c.Note("warning: %s", f.Text)
 		}
 	}
 	u.warned = resp.Warnings

@@ -15,6 +15,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/iapmesh/iapmesh/internal/confighistory"
+	"github.com/iapmesh/iapmesh/internal/diag/confirm"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/access"
@@ -45,6 +46,7 @@ type proposal struct {
 	// uploaded file. After a conflict, only an uploaded file gets a new preview, because a form's YAML would
 	// revert the other change.
 	bases        map[string][]byte
+	export       string // the export ID of a form's YAML; see downloadProposal
 	notes        []string
 	reasonPrefix string       // marks an undo in the history
 	next, cancel string       // the target URLs of the preview's buttons
@@ -61,6 +63,7 @@ func (h *handlers) applyChange(r *web.Request) (next string, err error) {
 	}
 	if to := formValue(r, "next"); to != "" { // set only by a form's preview
 		p.next = web.LocalPath(to)
+		p.export = formValue(r, "export")
 		if p.bases, err = decodeBases(formValue(r, "bases")); err != nil {
 			return "", err
 		}
@@ -124,8 +127,11 @@ func (p proposal) dryRun() (*iapmeshv1.ApplyRequest, error) {
 	if req.Base, err = resource.Bases(fileName, p.file, docs); err != nil {
 		return nil, err
 	}
-	req.Exports, err = resource.Exports(fileName, p.file, docs)
-	return req, err
+	if req.Exports, err = resource.Exports(fileName, p.file, docs); err != nil {
+		return nil, err
+	}
+	confighistory.IdentifyExport(req)
+	return req, nil
 }
 
 // propose applies the proposal if it is confirmed, and returns the URL of the next page. Otherwise it stores
@@ -139,7 +145,7 @@ func propose(r *web.Request, p proposal, confirmed bool) (string, error) {
 	var refused error
 	if confirmed {
 		var rollout *iapmeshv1.Rollout
-		rollout, refused = applyAsShown(r, req, p.reasonPrefix+r.Reason())
+		rollout, refused = applyAsShown(r, p, req)
 		if refused == nil {
 			return web.RolloutURL(cmp.Or(p.next, "/access"), rollout), nil
 		}
@@ -173,6 +179,9 @@ func propose(r *web.Request, p proposal, confirmed bool) (string, error) {
 		// The error names the author of the conflicting change, who may be this user if an earlier response was
 		// lost.
 		return "", err
+	case err == nil && confirm.IsMissing(refused):
+		return "", fault.New(fault.Invalid, "nothing was changed: to apply this change, select every "+
+			"confirmation above the button")
 	}
 	return "", cmp.Or(refused, err)
 }
@@ -202,6 +211,7 @@ func isApplied(r *web.Request, req *iapmeshv1.ApplyRequest) bool {
 func retryPage(r *web.Request, p proposal) *web.Page {
 	data := p.page()
 	data.Bases, data.Reason = formValue(r, "bases"), r.Reason()
+	data.Confirmed = r.PostForm["confirm"]
 
 	s := uploadPage()
 	s.Heading, s.Lead, s.Data = "Apply this change again", "Try again when the mesh has a leader.", data
@@ -248,7 +258,7 @@ func decodeBases(encoded string) (map[string][]byte, error) {
 	return bases, nil
 }
 
-func applyAsShown(r *web.Request, dryRun *iapmeshv1.ApplyRequest, reason string) (*iapmeshv1.Rollout, error) {
+func applyAsShown(r *web.Request, p proposal, dryRun *iapmeshv1.ApplyRequest) (*iapmeshv1.Rollout, error) {
 	bases, err := decodeBases(formValue(r, "bases"))
 	if err != nil {
 		return nil, err
@@ -264,8 +274,16 @@ func applyAsShown(r *web.Request, dryRun *iapmeshv1.ApplyRequest, reason string)
 		}
 	}
 
-	resp, err := applyFromExports(r, &iapmeshv1.ApplyRequest{Resources: dryRun.Resources, Delete: dryRun.Delete,
-		Reason: reason, Base: bases, Via: dryRun.Via}, dryRun.Exports)
+	req := &iapmeshv1.ApplyRequest{Resources: dryRun.Resources, Delete: dryRun.Delete, Base: bases,
+		Reason: p.reasonPrefix + r.Reason(), Via: dryRun.Via, Confirm: r.PostForm["confirm"]}
+	if dryRun.Via == confighistory.ViaEdit && p.export != "" {
+		req.Exports = map[string]string{}
+		for _, res := range dryRun.Resources {
+			req.Exports[res.Kind+"/"+res.Name] = p.export
+		}
+	}
+
+	resp, err := applyFromExports(r, req, dryRun)
 	if fault.Is(err, fault.Conflict) {
 		return nil, fault.New(fault.Conflict, "someone else has changed the configuration since you saw the "+
 			"preview. Check that your file would not undo their change")
@@ -277,16 +295,22 @@ func applyAsShown(r *web.Request, dryRun *iapmeshv1.ApplyRequest, reason string)
 // leader accepts a stale base if all changes since then came from the same export, but even those changes
 // invalidate the preview. applyFromExports therefore first checks the bases in a dry run without the export
 // IDs.
-func applyFromExports(
-	r *web.Request, req *iapmeshv1.ApplyRequest, exports map[string]string,
-) (*iapmeshv1.ApplyResponse, error) {
-	if len(exports) > 0 {
-		if _, err := apply(r, &iapmeshv1.ApplyRequest{DryRun: true, Base: req.Base}); err != nil {
-			return nil, err
-		}
+func applyFromExports(r *web.Request, req, file *iapmeshv1.ApplyRequest) (*iapmeshv1.ApplyResponse, error) {
+	if len(file.Exports) == 0 {
+		return apply(r, req)
+	}
+	if _, err := apply(r, &iapmeshv1.ApplyRequest{DryRun: true, Base: req.Base}); err != nil {
+		return nil, err
 	}
 
-	req.Exports = exports
+	// Give no base to an export whose "# base:" line was removed. The leader would conclude that the export
+	// includes every change so far.
+	req.Exports = file.Exports
+	for ref := range file.Exports {
+		if file.Base[ref] == nil {
+			delete(req.Base, ref)
+		}
+	}
 	return apply(r, req)
 }
 
@@ -295,8 +319,12 @@ type changePage struct {
 	Page *configPage
 
 	YAML, Delete, ReasonPrefix string
-	Next, Cancel               string
+	Next, Cancel, Export       string
 	Input                      []*formField
+
+	Refusals      []ui.Cell      // why the leader refuses the change unless it is confirmed
+	Confirmations []confirmation // the checkboxes that confirm it
+	Confirmed     []string       // the confirmations of an earlier attempt
 
 	SideEffects          []ui.Cell
 	Effects              []effects
@@ -349,6 +377,7 @@ func preview(r *web.Request, change proposal, dryRun *iapmeshv1.ApplyResponse) (
 	}
 
 	sideEffects, warnings := splitWarnings(r, dryRun)
+	data.Refusals, data.Confirmations = refusalsOf(r, dryRun)
 	data.How, data.Reason, data.SideEffects = p.How, r.Reason(), sideEffects
 	data.Notes = slices.Concat(change.notes, p.Notes, resource.FileWarnings(fileName, change.file), warnings)
 	for _, e := range []effects{{"Who gains access", ui.OK, effectsTable(r, p.Gains)},
@@ -388,6 +417,7 @@ func (p proposal) page() *changePage {
 		ReasonPrefix: p.reasonPrefix, Input: p.input, Next: p.next, Cancel: cmp.Or(p.cancel, "/access")}
 	if p.bases != nil { // show the YAML only for a form; an uploader already has the file
 		data.YAML = ui.Printable(string(p.file))
+		data.Export = cmp.Or(p.export, confighistory.NewExportID())
 	}
 	return data
 }

@@ -1,11 +1,15 @@
 package configpages
 
 import (
+	"bytes"
+	"encoding/hex"
 	"maps"
 	"mime"
 	"slices"
+	"strconv"
 	"strings"
 
+	"github.com/iapmesh/iapmesh/internal/confighistory"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/node/console/internal/ui"
 	"github.com/iapmesh/iapmesh/node/console/internal/web"
@@ -118,11 +122,19 @@ func downloadResource(r *web.Request) {
 		r.Fail(err)
 		return
 	}
+	text = append([]byte(exportLines(d.Hash[:], confighistory.NewExportID())), text...)
 	sendYAML(r, strings.ToLower(d.Ref().Kind)+"-"+d.Ref().Name+".yaml", text)
 }
 
-// downloadProposal sends a preview's YAML file as a download.
-func downloadProposal(r *web.Request) {
+// exportLines returns the comments that keep a downloaded resource from overwriting later changes, as in the
+// output of "iapmesh get -o yaml".
+func exportLines(base []byte, id string) string {
+	return resource.BasePrefix + hex.EncodeToString(base) + "\n" + resource.ExportPrefix + id + "\n"
+}
+
+// downloadProposal sends a preview's YAML file as a download. The preview's apply button sends the same export
+// ID, so the file is still current after the change has been applied in the console.
+func (h *handlers) downloadProposal(r *web.Request) {
 	if err := r.ReadForm(); err != nil {
 		r.Fail(err)
 		return
@@ -133,7 +145,49 @@ func downloadProposal(r *web.Request) {
 		r.Fail(err)
 		return
 	}
+	bases, err := decodeBases(formValue(r, "bases"))
+	if err != nil {
+		r.Fail(err)
+		return
+	}
+
+	// The ID is copied into the file, so accept only what the preview can have sent.
+	id := formValue(r, "export")
+	if _, err := hex.DecodeString(id); err != nil || id == "" {
+		id = confighistory.NewExportID()
+	}
+
+	err = h.whileParsing(r, func() (err error) {
+		file, err = withExportLines(file, bases, id)
+		return err
+	})
+	if err != nil {
+		r.Fail(err)
+		return
+	}
 	sendYAML(r, "change.yaml", privatekeys.Hide(file))
+}
+
+// withExportLines inserts exportLines above each document of a file that replaces an existing resource.
+func withExportLines(file []byte, bases map[string][]byte, id string) ([]byte, error) {
+	docs, err := resource.Parse(fileName, file)
+	if err != nil {
+		return nil, err
+	}
+
+	above := map[string]string{} // by Document.Source
+	for _, d := range docs {
+		if base := bases[d.Ref().String()]; len(base) > 0 {
+			above[d.Source] = exportLines(base, id)
+		}
+	}
+
+	var out []byte
+	for i, line := range slices.Collect(bytes.Lines(file)) {
+		out = append(out, above[fileName+":"+strconv.Itoa(i+1)]...)
+		out = append(out, line...)
+	}
+	return out, nil
 }
 
 func sendYAML(r *web.Request, name string, text []byte) {

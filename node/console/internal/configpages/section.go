@@ -32,6 +32,6 @@ func Section() web.Section {
 		h.formRoute(ui.HistoryPath+"/{revision}", showRevision),
 	}, Downloads: map[string]func(*web.Request){
 		"GET " + ui.ResourcesPath + "/{kind}/{name}/download": downloadResource,
-		"POST /access/change/download":                        downloadProposal,
+		"POST /access/change/download":                        h.downloadProposal,
 	}}
 }

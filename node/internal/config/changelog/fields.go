@@ -183,6 +183,33 @@ func (v value) differs(a, b fields) bool {
 	return !maps.Equal(x.leaves, y.leaves)
 }
 
+// admits returns who gets access if v is changed back from its value in after to its value in before. It
+// knows only the subjects of a route's rules, and returns nil for any other value.
+func (v value) admits(before, after fields) []string {
+	list, member, _ := strings.Cut(v.path, ".")
+	was, is := before[v.key].leaves, after[v.key].leaves
+	if list == "deny" {
+		was, is = is, was
+	}
+	if list != "allow" && list != "deny" || !namesSubjects(member) {
+		return nil
+	}
+
+	var who []string
+	for leaf := range was {
+		switch {
+		case is[leaf] > 0, v.leaf != "" && v.leaf != leaf:
+		case member == "anyone":
+			who = append(who, "anyone")
+		case member == "authenticated":
+			who = append(who, "every signed-in user")
+		case member != "claims":
+			who = append(who, leaf)
+		}
+	}
+	return who
+}
+
 // restored returns the values that changed from last to current, and that next changes back.
 func restored(last, current, next fields) (values []value) {
 	added := map[string]subject{} // for each list, a subject that appears only in next

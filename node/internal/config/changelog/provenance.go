@@ -132,6 +132,14 @@ func (t *tracker) results() map[string]*iapmeshv1.ResourceProvenance {
 func (w writer) appliesFiles() bool { return w.usesFiles() || w.via == confighistory.ViaSetup }
 
 func (w write) isFromIngressController() bool {
-	return w.writer.isService() && w.writer.via == confighistory.ViaEdit && w.ref.Kind == "Route" &&
-		strings.Contains(w.ref.Name, ingressInfix)
+	return w.ref.Kind == "Route" && w.writer.isIngressControllerOf(w.ref.Name)
+}
+
+// IsFromIngressController reports whether the proposal is a change by the Ingress controller to its route.
+func (p Proposal) IsFromIngressController(route string) bool {
+	return writer{by: p.By, via: Via(p.Request)}.isIngressControllerOf(route) && len(p.Request.Base) > 0
+}
+
+func (w writer) isIngressControllerOf(route string) bool {
+	return w.isService() && w.via == confighistory.ViaEdit && strings.Contains(route, ingressInfix)
 }

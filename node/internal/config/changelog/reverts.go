@@ -34,6 +34,8 @@ type Proposal struct {
 type Comparison struct {
 	// Reverts has one finding per resource and later change that the proposal reverts.
 	Reverts finding.List
+	// Deliberate contains the Reverts that the writer evidently intends, and so does not have to confirm.
+	Deliberate map[*iapmeshv1.Finding]bool
 	// Reapplied lists the unchanged resources whose current version the writer applies for the first time. The
 	// caller must record them, because the writer's next proposal is compared with that version.
 	//
@@ -52,6 +54,8 @@ type trail struct {
 	// found is true if the history contains the writer's own write that precedes the changes in later.
 	found  bool
 	pruned *write // the writer's last write, if it pruned a route
+	// replaced is the hash of the version that the writer's last write replaced, if any.
+	replaced []byte
 
 	// inherited is set if the trail ends at a Service's last apply instead of the writer's own, because the
 	// writer may be using a copy of that Service's files.
@@ -71,7 +75,7 @@ func (t *trail) unchanged() bool { return t.proposed.Action == "unchanged" }
 func Compare(ctx context.Context, s Store, p Proposal) (Comparison, error) {
 	p = p.asApplier()
 
-	var out Comparison
+	out := Comparison{Deliberate: map[*iapmeshv1.Finding]bool{}}
 	trails := p.trails()
 	if len(trails) == 0 {
 		return out, nil
@@ -83,7 +87,7 @@ func Compare(ctx context.Context, s Store, p Proposal) (Comparison, error) {
 	}
 	p.follow(history, trails)
 
-	created := sync.OnceValue(p.created)
+	created, recreates := sync.OnceValue(p.created), p.onlyRecreates(trails)
 	named := map[[2]string]bool{}
 	for _, t := range trails {
 		var reverts finding.List
@@ -104,10 +108,38 @@ func Compare(ctx context.Context, s Store, p Proposal) (Comparison, error) {
 		for _, f := range reverts {
 			if key := [2]string{t.ref.String(), f.Revision}; !t.inherited || !named[key] {
 				out.Reverts, named[key] = append(out.Reverts, f), true
+				out.Deliberate[f] = recreates || p.isDeliberate(t)
 			}
 		}
 	}
 	return out, ctx.Err()
+}
+
+// isDeliberate reports whether the writer means to overwrite the later changes in a trail. Only files can be
+// stale. An edit starts from the current version, and Terraform and the Ingress controller exist to correct
+// drift.
+func (p Proposal) isDeliberate(t *trail) bool {
+	if !t.writer.usesFiles() {
+		return true
+	}
+
+	// An export whose base is the current version includes the later changes. But its base is also current if
+	// another writer has undone what the writer last applied from that same export.
+	ref := t.ref.String()
+	base, current := p.Request.Base[ref], resource.HashOf(t.ref, t.proposed.Before)
+	return p.Request.Exports[ref] != "" && bytes.Equal(base, current[:]) && !bytes.Equal(base, t.replaced)
+}
+
+// onlyRecreates reports whether all that the proposal does is create resources that its own author has
+// deleted, as in "iapmesh delete" followed by "iapmesh apply". There is no other reason to apply such files.
+func (p Proposal) onlyRecreates(trails []*trail) bool {
+	return !slices.ContainsFunc(trails, func(t *trail) bool {
+		if t.unchanged() || t.inherited {
+			return false
+		}
+		return t.proposed.Action != "create" || len(t.later) != 1 || t.later[0].writer.by != p.By ||
+			t.later[0].change.Reason != "" // "iapmesh delete" takes no reason
+	})
 }
 
 // asApplier returns the proposal as if it came from the Service named in "diff --applied-by", if any.
@@ -183,6 +215,7 @@ func (p Proposal) extend(t *trail, w write) (ends bool) {
 		return true // the writer's own version is newer than any Service's
 	case p.isBaseline(t, w):
 		t.found = true
+		t.replaced = w.changed.GetHashBefore()
 		if t.ref.Kind == "Route" && t.writer.usesFiles() && w.changed.GetAction() == "delete" {
 			deletion := w
 			t.pruned = &deletion
@@ -306,22 +339,30 @@ func (t *trail) attribute(ctx context.Context, s Store, after fields, values []v
 		}
 		before := flatten(version.GetSpec())
 
-		var paths []string
+		var paths, admitted []string
 		values = slices.DeleteFunc(values, func(v value) bool {
 			altered := v.differs(before, after)
 			if altered {
 				paths = append(paths, v.path+v.where)
+				admitted = append(admitted, v.admits(before, after)...)
 			}
 			return altered
 		})
 		if len(paths) > 0 {
-			slices.Sort(paths)
-			out = append(out, t.finding(w,
-				"restores the earlier "+phrase.Some(slices.Compact(paths), maxNamedFields)+", which reverts"))
+			effect := "restores the earlier " + someOf(paths) + ", which reverts"
+			if len(admitted) > 0 {
+				effect = "lets " + someOf(admitted) + " in again: it " + effect
+			}
+			out = append(out, t.finding(w, effect))
 		}
 		after = before
 	}
 	return out, nil
+}
+
+func someOf(names []string) string {
+	slices.Sort(names)
+	return phrase.Some(slices.Compact(names), maxNamedFields)
 }
 
 // finding describes the revert of a write. effect is the part of the sentence before the revision.
@@ -331,8 +372,6 @@ func (t *trail) finding(w write, effect string) *iapmeshv1.Finding {
 		"iapmesh history %s", t.ref, effect, revision, confighistory.Author(w.change),
 		phrase.Time(state.Time(w.change.At)), reason, revision)
 
-	// Use a separate code for a revert that was found through an inherited trail. Release 0.6 did not report
-	// those, so they must not make a script with --refuse-reverts fail.
 	code := diag.FindingRevert
 	if t.inherited && !t.writer.isPerson() {
 		code = diag.FindingInheritedRevert

@@ -52,6 +52,10 @@ type writer struct {
 //
 // File names do not identify a writer, because they differ between machines and standard input has none.
 func newWriter(by, via, export string) writer {
+	if via == confighistory.ViaEdit { // the ID belongs to the YAML that a console form offers for download
+		export = ""
+	}
+
 	w := writer{by: by, via: via, export: export, exported: export != ""}
 	if strings.HasPrefix(export, confighistory.NoExportID) {
 		w.export, w.exported = "", !w.isService()
