@@ -9,6 +9,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/iapmesh/iapmesh/internal/diag/confirm"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/release/skew"
 	"github.com/iapmesh/iapmesh/node/resource"
@@ -244,7 +245,10 @@ func (m *mesh) commit(ctx context.Context, c prepared, out *outcome) (err error)
 	out.shifted = c.shifts(c.now, &m.run)
 
 	out.ApplyResponse, err = api.Apply(ctx, c.req)
-	if fault.Is(err, fault.Invalid) && deletes && len(c.followers) == 0 && c.mayKeepOldName(c.now, &m.run) {
+
+	// Keeping the old name would hide a missing confirmation, unless another resource is about to take the name.
+	inUse := fault.Is(err, fault.Invalid) && (out.shifted || !confirm.IsMissing(err))
+	if inUse && deletes && len(c.followers) == 0 && c.mayKeepOldName(c.now, &m.run) {
 		resp, retryErr := api.Apply(ctx, c.keepingOldName(c.req, c.now))
 		if !fault.Is(retryErr, fault.Invalid) { // otherwise keep the first error, which is more informative
 			out.ApplyResponse, out.keptOld, err = resp, retryErr == nil, retryErr
@@ -277,7 +281,7 @@ func (o outcome) deleted() bool {
 }
 
 // remove deletes a resource, unless another Terraform resource has adopted it. The response is nil if the
-// resource was adopted in this run.
+// resource was adopted in this run, or if its deletion is postponed.
 func (m *mesh) remove(
 	ctx context.Context, ref resource.Ref, as ownership,
 ) (resp *iapmeshv1.DeleteResourceResponse, err error) {
@@ -297,6 +301,9 @@ func (m *mesh) remove(
 		}
 		if as.HandedOver && fault.Is(err, fault.Invalid) {
 			return nil
+		}
+		if as.Outlives != nil && confirm.IsMissing(err) {
+			return m.deleteAfterRoutes(ctx, ref, as.Owner)
 		}
 		return err
 	})

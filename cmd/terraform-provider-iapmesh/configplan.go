@@ -100,7 +100,11 @@ func (r *configResource) check(ctx context.Context, c configChange, diags *diag.
 		return
 	}
 
-	c.warnOfEmptied(req.deleted, diags)
+	c.checkEmptied(req.deleted, diags)
+	if diags.HasError() {
+		return
+	}
+
 	for _, w := range req.handovers() {
 		c.warn(p, w.summary, w.texts, diags)
 	}
@@ -126,7 +130,7 @@ func (r *configResource) checkWithoutLeader(c configChange, why error, diags *di
 	}
 
 	if !c.input.incomplete {
-		c.warnOfEmptied(slices.DeleteFunc(orderedRefs(c.prior.resources), c.input.has), diags)
+		c.checkEmptied(slices.DeleteFunc(orderedRefs(c.prior.resources), c.input.has), diags)
 	}
 	c.checkLocally(changed, diags)
 	if r.mesh.noProfile {

@@ -124,7 +124,7 @@ func (v configPreview) dryRun(
 		req.Resources = append(req.Resources, messageOf(doc))
 	}
 
-	resp, err := v.p.send(ctx, req)
+	resp, err := v.p.sendConfirmed(ctx, req)
 	if len(v.p.withoutPlannedSecrets(missingSecrets(resp.GetFindings(), v.p.known))) > 0 ||
 		slices.ContainsFunc(resp.GetFindings(), isUncoveredHost) {
 		v.p.awaitOtherResources(ctx)
@@ -137,7 +137,7 @@ func (v configPreview) dryRun(
 	if !v.addOtherChanges(req) {
 		return nil, err
 	}
-	if resp, combinedErr := v.p.send(ctx, req); combinedErr == nil {
+	if resp, combinedErr := v.p.sendConfirmed(ctx, req); combinedErr == nil {
 		return resp, nil
 	}
 	return nil, err

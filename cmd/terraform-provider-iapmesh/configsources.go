@@ -43,8 +43,9 @@ func (in *configInput) emptiedArguments(
 	return without(before, in.sources)
 }
 
-// warnOfEmptied names an argument without documents as the reason for the plan's deletions.
-func (c configChange) warnOfEmptied(deleted []resource.Ref, diags *diag.Diagnostics) {
+// checkEmptied fails the plan if it deletes resources because files is set but has no documents. It only warns
+// if files was removed or documents is empty, which takes an explicit edit.
+func (c configChange) checkEmptied(deleted []resource.Ref, diags *diag.Diagnostics) {
 	if len(deleted) == 0 {
 		return
 	}
@@ -59,12 +60,19 @@ func (c configChange) warnOfEmptied(deleted []resource.Ref, diags *diag.Diagnost
 		}
 	}
 
+	list := phrase.Some(append(policies, others...), maxListed)
 	for _, argument := range c.emptied {
+		if argument == "files" && slices.Contains(c.input.arguments, argument) {
+			diags.AddAttributeError(path.Root(argument), fmt.Sprintf("files has no documents (%s)", c.name),
+				"The files argument yields no document, so the apply would delete "+list+". Check the path and "+
+					"pattern of any fileset. To delete these resources on purpose, remove files or set it to null.")
+			continue
+		}
+
 		diags.AddAttributeWarning(path.Root(argument),
 			fmt.Sprintf("%s has no documents, so its resources are deleted (%s)", argument, c.name),
 			fmt.Sprintf("The %s argument yields no document, so the apply deletes everything that came from it. "+
 				"It deletes %s. If you did not intend this, check the path and pattern of any fileset, and that "+
-				"ignore_changes does not list %[1]s.", argument,
-				phrase.Some(append(policies, others...), maxListed)))
+				"ignore_changes does not list %[1]s.", argument, list))
 	}
 }

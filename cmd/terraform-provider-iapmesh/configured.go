@@ -15,6 +15,7 @@ import (
 	"github.com/hashicorp/terraform-plugin-framework/types"
 	"github.com/hashicorp/terraform-plugin-go/tftypes"
 
+	"github.com/iapmesh/iapmesh/internal/diag/confirm"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/node/resource"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -224,6 +225,7 @@ func (c *configured) nameToRead(ctx context.Context, resp *framework.ReadRespons
 
 // Read implements resource.Resource.
 func (c *configured) Read(ctx context.Context, req framework.ReadRequest, resp *framework.ReadResponse) {
+	c.mesh.refreshed.Store(true)
 	name := c.nameToRead(ctx, resp)
 	if resp.Diagnostics.HasError() {
 		return
@@ -311,6 +313,9 @@ func (c *configured) Delete(
 	}
 	c.delete(ctx, ref, as, &resp.Diagnostics)
 	c.mesh.deleteLeftovers(ctx, &resp.Diagnostics)
+	if r, _ := c.mesh.run.releaseOf(ref); as.Outlives != nil && r.deleteLeftover != nil {
+		warnOfOutliving(ref, as.Outlives, &resp.Diagnostics)
+	}
 }
 
 func (c *configured) delete(ctx context.Context, ref resource.Ref, as ownership, diags *diag.Diagnostics) {
@@ -328,6 +333,8 @@ func (c *configured) delete(ctx context.Context, ref resource.Ref, as ownership,
 		diags.AddWarning(ref.String()+" stays in the mesh", "Another Terraform resource has adopted "+
 			"it, so it is only removed from this state. To delete it anyway, run: iapmesh delete "+
 			strings.ToLower(ref.Kind)+" "+ref.Name)
+	case confirm.IsMissing(err):
+		diags.AddError("Deleting "+ref.String()+" would make a protected path public", err.Error()+restored)
 	case fault.Is(err, fault.Invalid): // Terraform deletes a resource before it updates its dependents
 		diags.AddError(ref.String()+" is still in use", err.Error()+"\n\n"+removeReferencesFirst+
 			" If it only moves to another address or index, just apply again."+restored)

@@ -14,6 +14,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/confighistory"
 	meshdiag "github.com/iapmesh/iapmesh/internal/diag"
+	"github.com/iapmesh/iapmesh/internal/diag/confirm"
 	"github.com/iapmesh/iapmesh/internal/diag/finding"
 	"github.com/iapmesh/iapmesh/internal/diag/sideeffect"
 	"github.com/iapmesh/iapmesh/internal/fault"
@@ -26,6 +27,8 @@ import (
 type findings struct {
 	refusal error
 	failure error // set if the dry run could not be performed
+
+	unconfirmed finding.List // the findings for which the leader would refuse the apply
 
 	public []string // the routes that become public
 	wider  []string // the warnings about wider access
@@ -71,6 +74,7 @@ func (p *previewer) dryRun(ctx context.Context, req *iapmeshv1.ApplyRequest) (f 
 
 	e := p.compiled.effectOf(resp.Changes)
 	f = p.classify(resp.Findings, e)
+	f.unconfirmed = confirm.Missing(resp.Findings)
 
 	// A forbid that matches no routes deserves a warning only if an update caused it.
 	updates := slices.ContainsFunc(resp.Changes,
@@ -105,7 +109,7 @@ func (p *previewer) dryRun(ctx context.Context, req *iapmeshv1.ApplyRequest) (f 
 // classify groups the leader's findings by the heading under which the plan shows them.
 func (p *previewer) classify(all finding.List, e effect) (f findings) {
 	all = p.withoutPlannedCertificates(all, e)
-	f.public, f.wider = e.widenings(all)
+	f.public, f.wider = widenings(all)
 	f.sideEffects = finding.Texts(sideeffect.Filter(all))
 	f.warnings = without(p.withoutPlannedSecrets(all), slices.Concat(p.known, f.wider, f.sideEffects))
 	return f
@@ -182,10 +186,10 @@ func (p *previewer) show(ref resource.Ref, f findings, diags *diag.Diagnostics) 
 		warnUnchecked(ref, f.failure.Error(), diags)
 		return nil
 	case f.refusal != nil:
-		report.add(warning{about: ref, summary: "The leader would reject the change to " + ref.String(),
-			texts: []string{f.refusal.Error(),
-				"The apply will fail unless another change in this plan resolves the problem."}}, diags)
+		report.addRefusal(ref, f.refusal, diags)
 		return nil
+	case len(f.unconfirmed) > 0:
+		report.addRefusal(ref, refuseUnconfirmed(f.unconfirmed), diags)
 	}
 
 	report.addSideEffects(ref, f.sideEffects, diags)

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/iapmesh/iapmesh/client"
 	"github.com/iapmesh/iapmesh/internal/fault"
@@ -34,12 +35,14 @@ type mesh struct {
 	// noProfile is true if the profile did not exist when the provider was configured. A single warning then
 	// says that the leader has checked nothing.
 	noProfile bool
+	confirmed []string // see ApplyRequest.confirm
 
 	plan      previewer
 	run       ledger
 	deletions deletions
 	report    reporter
 	applying  atomic.Bool // true once this run has started making changes
+	refreshed atomic.Bool // true once this run has read a single resource, which a destroy plan does not do
 
 	mu      sync.Mutex
 	client  *client.Client // guarded by mu
@@ -54,6 +57,11 @@ func (m *mesh) Invoke(ctx context.Context, method string, req, resp any, opts ..
 	}
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
+
+	if message, ok := req.(proto.Message); ok {
+		req = m.withConfirmations(message)
+		return m.explainUnconfirmed(ctx, message, c.Conn().Invoke(ctx, method, req, resp, opts...))
+	}
 	return c.Conn().Invoke(ctx, method, req, resp, opts...)
 }
 

@@ -30,6 +30,9 @@ type ownership struct {
 	Names []string `json:"names,omitempty"`
 	// HandedOver is set when a deletion is planned and another address in the same plan adopts the resource.
 	HandedOver bool `json:"handed_over,omitempty"`
+	// Outlives is set when a deletion is planned that would expose paths of these public routes, which the
+	// same run is expected to delete. See previewer.showExposure.
+	Outlives []string `json:"outlives,omitempty"`
 	// Unclaimed is set when an unowned resource is imported, and stays set until an apply stores an owner.
 	Unclaimed bool `json:"unclaimed,omitempty"`
 }

@@ -105,7 +105,7 @@ func (c *configured) ModifyPlan(
 	if req.Plan.Raw.IsNull() {
 		if c.mesh.isPlanning() {
 			ref, o := c.refOf(ctx, req.State, &resp.Diagnostics), loadOwnership(ctx, req.Private, &resp.Diagnostics)
-			c.mesh.plan.showDeletion(ctx, ref, o.Owner, &resp.Diagnostics)
+			o.Outlives = c.mesh.plan.showDeletion(ctx, ref, o.Owner, &resp.Diagnostics)
 			if canHaveForbids(ref) {
 				c.mesh.plan.warnOfRestored(ctx, &resp.Diagnostics)
 			}
@@ -128,6 +128,7 @@ func (c *configured) ModifyPlan(
 	if req.State.Raw.IsNull() {
 		o := loadOwnership(ctx, req.Private, &resp.Diagnostics)
 		o.Replaced, o.HandedOver, o.Unclaimed = true, false, false
+		o.Outlives = nil
 		o.save(ctx, resp.Private, &resp.Diagnostics)
 	}
 	if c.mesh.isPlanning() && !resp.Diagnostics.HasError() {

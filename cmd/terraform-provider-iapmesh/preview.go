@@ -32,8 +32,8 @@ const (
 	useMoved         = "If only the resource's address changes, use a moved block."
 )
 
-// previewer shows the leader's dry runs during one plan. It only adds warnings, so that the plan succeeds
-// regardless of the leader's response.
+// previewer shows the leader's dry runs during one plan. It sees one resource at a time, so it shows
+// the leader's refusals as warnings.
 type previewer struct {
 	mesh   *mesh
 	report reporter
@@ -53,6 +53,7 @@ type previewer struct {
 	unknown        map[resource.Ref]bool // resources that cannot be checked before the apply
 	remaining      map[resource.Ref]bool // the old and new names of the resources that the plan does not delete
 	postponed      []postponedWarning
+	expectedGone   map[resource.Ref][]error // by public route, the refusals that apply if the route remains
 	newSecrets     map[string]bool
 	writtenSecrets map[string]bool         // new secrets, and those whose value is replaced
 	deletedSecrets map[resource.Ref]string // names of the secrets that the plan deletes

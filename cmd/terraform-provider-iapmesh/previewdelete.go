@@ -16,20 +16,34 @@ import (
 const removeReferencesFirst = "Remove the references to it and apply; then remove the resource and apply " +
 	"again."
 
-// showDeletion previews the deletion of a resource. owner is the owner ID from the Terraform state.
+// showDeletion previews the deletion of a resource. owner is the owner ID from the Terraform state. It
+// returns the value of ownership.Outlives.
 func (p *previewer) showDeletion(
 	ctx context.Context, ref resource.Ref, owner string, diags *diag.Diagnostics,
-) {
+) (outlives []string) {
 	if !p.ready(ctx, ref, diags) || !p.now.belongsTo(ref, owner) {
-		return
+		return nil
 	}
 	p.note(&p.deleted, ref, diags)
 
 	f := p.dryRun(ctx, deletionOf(ref))
+	if outlives = p.showExposure(ctx, ref, f, diags); outlives == nil {
+		f.unconfirmed = nil // already shown
+		p.showDeletionEffects(ctx, ref, f, diags)
+	}
+	return outlives
+}
+
+// showDeletionEffects shows how a deletion widens access, and its side effects. f is the result of its dry
+// run.
+func (p *previewer) showDeletionEffects(
+	ctx context.Context, ref resource.Ref, f findings, diags *diag.Diagnostics,
+) {
 	if ref.Kind == "Policy" && len(f.wider) > 0 {
 		p.awaitOtherResources(ctx)
 		if routes := p.deletedRoutesOf(ref); len(routes) > 0 {
 			f = p.dryRun(ctx, deletionOf(p.now.withUsers(append(routes, ref)...)...))
+			f.unconfirmed = nil
 		}
 	}
 
@@ -116,6 +130,11 @@ func (p *previewer) noteRemaining(ref resource.Ref, diags *diag.Diagnostics) {
 	defer p.mu.Unlock()
 	put(&p.remaining, ref, true)
 
+	for _, refusal := range p.expectedGone[ref] {
+		diags.AddError("This plan would make a protected path public", refusal.Error())
+	}
+	delete(p.expectedGone, ref)
+
 	for i, w := range p.postponed {
 		if slices.Contains(w.routes, ref) {
 			p.mesh.warnOfDeletion(w.policy, append(w.texts, useMoved), diags)
@@ -163,7 +182,7 @@ func (p *previewer) routeDeletionWithUsers(ref resource.Ref) (f findings) {
 	changes[0].Before = doc.JSON
 
 	if e := p.compiled.effectOf(changes); e.after != nil {
-		f.public, f.wider = e.widenings(e.after.WideningFindings(e.before))
+		f.public, f.wider = widenings(e.after.WideningFindings(e.before))
 	}
 	return f
 }

@@ -36,6 +36,11 @@ func (iapmesh) Schema(_ context.Context, _ provider.SchemaRequest, resp *provide
 			MarkdownDescription: "The administrator profile, as a file path or profile name, like `iapmesh " +
 				"--profile`. Defaults to the contents of the `" + profileJSON + "` environment variable, then the " +
 				"profile named by `IAPMESH_PROFILE`, then `default`. The profile is not stored in the state.",
+		}, allowPublicArgument: schema.ListAttribute{
+			Optional: true, ElementType: types.StringType,
+			MarkdownDescription: "The names of routes whose protected paths may become public because this run " +
+				"deletes or moves the route, or deletes a `forbid` on it. The mesh refuses such a change otherwise. " +
+				"Remove the names after the apply.",
 		}},
 	}
 }
@@ -48,6 +53,7 @@ func (iapmesh) Configure(
 	resp.Diagnostics.Append(req.Config.GetAttribute(ctx, path.Root("profile"), &ref)...)
 	m := &mesh{ref: ref.ValueString(), unknown: ref.IsUnknown()}
 	m.plan.mesh = m
+	m.confirmed = readAllowPublic(ctx, req.Config, &resp.Diagnostics)
 	if ref.IsNull() {
 		m.json = os.Getenv(profileJSON)
 	}

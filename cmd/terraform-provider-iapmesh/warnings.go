@@ -72,6 +72,13 @@ func (r *reporter) add(w warning, diags *diag.Diagnostics) {
 		w.summary+":\n\n"+detail)
 }
 
+// addRefusal warns that the leader would reject a change.
+func (r *reporter) addRefusal(ref resource.Ref, refusal error, diags *diag.Diagnostics) {
+	r.add(warning{about: ref, summary: "The leader would reject the change to " + ref.String(),
+		texts: []string{refusal.Error(),
+			"The apply will fail unless another change in this plan resolves the problem."}}, diags)
+}
+
 // addSideEffects shows the side effects of a change that this run has not shown yet.
 func (r *reporter) addSideEffects(ref resource.Ref, texts []string, diags *diag.Diagnostics) {
 	r.add(warning{about: ref, summary: "Side effects of the change to " + ref.String(), texts: r.unseen(texts)},
@@ -116,7 +123,7 @@ func (m *mesh) warnOfApplied(
 	}
 
 	texts = without(texts, e.emptyZoneWarnings(resp.Findings))
-	if public, wider := e.widenings(resp.Findings); len(public) > 0 {
+	if public, wider := widenings(resp.Findings); len(public) > 0 {
 		warnOfPublic(public, wider, diags)
 		texts = without(texts, wider)
 	}
@@ -193,17 +200,13 @@ func (c compiled) with(
 }
 
 // widenings returns the routes and addresses that become public, and the messages about wider access.
-func (e effect) widenings(all []*iapmeshv1.Finding) (public, texts []string) {
+func widenings(all []*iapmeshv1.Finding) (public, texts []string) {
 	for _, f := range all {
-		// If the finding is about an address, this is the route that served the address before the change.
-		route := cmp.Or(meshdiag.Route.Names(f.Objects)...)
 		switch f.Code {
 		case meshdiag.FindingRoutePublic:
-			public = append(public, "Route/"+route)
+			public = append(public, "Route/"+cmp.Or(meshdiag.Route.Names(f.Objects)...))
 		case meshdiag.FindingAddressPublic:
-			if e.before == nil || len(e.before.Policy.Exposure(route).Permits()) == 0 {
-				public = append(public, meshdiag.Address.Names(f.Objects)...)
-			}
+			public = append(public, meshdiag.Address.Names(f.Objects)...)
 		case meshdiag.FindingRouteMorePublic, meshdiag.FindingAddressRerouted, meshdiag.FindingForbidRemoved,
 			meshdiag.FindingOpenProvider:
 		default:

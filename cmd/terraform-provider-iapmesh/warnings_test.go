@@ -13,7 +13,7 @@ import (
 
 func TestAccessWideningFindingsAreClassifiedByCode(t *testing.T) {
 	t.Parallel()
-	public, texts := effect{}.widenings(finding.List{
+	public, texts := widenings(finding.List{
 		finding.New(diag.FindingRoutePublic, "a", "route/wiki"),
 		finding.New(diag.FindingAddressPublic, "b", "route/admin", "route/www", "address/example.com/admin"),
 		finding.New(diag.FindingForbidRemoved, "c", "policy/mfa", "route/hr"),

@@ -11,7 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 )
 
-func TestTerraformConfigWarnsOfEmptiedArguments(t *testing.T) {
+func TestTerraformConfigRefusesEmptyFilesThatDeleteResources(t *testing.T) {
 	t.Parallel()
 	m := newConfigMesh(t, harness.Binary(t))
 	tf := m.tf
@@ -19,7 +19,7 @@ func TestTerraformConfigWarnsOfEmptiedArguments(t *testing.T) {
 	harness.WriteFile(t, filepath.Join(tf.dir, "blank.yaml"), "# Nothing yet.\n")
 
 	const noDocuments = "has no documents"
-	documents := "documents = [" + routeDocument("wiki", "allow = [{ anyone = true }]") + "]"
+	documents := "documents = [" + routeDocument("wiki", "") + "]"
 	files := func(pattern string) string {
 		return `files = { for name in fileset(path.module, "` + pattern + `") : name => file(name) }`
 	}
@@ -37,24 +37,18 @@ func TestTerraformConfigWarnsOfEmptiedArguments(t *testing.T) {
 	tf.run("apply -auto-approve")
 	m.requireResources("route/wiki", "policy/wiki-admin")
 
-	t.Log("the plan names the argument that has lost its documents")
-	for _, arguments := range [][]string{
-		{documents, files("mistyped/*.yaml")},
-		{documents, files("blank.yaml")},
-		{documents, files("wiki.yaml"), "lifecycle { ignore_changes = [files] }"},
-	} {
-		write(arguments...)
-		tf.run("plan", "Warning: files "+noDocuments, "It deletes Policy/wiki-admin.")
+	t.Log("the plan fails if files has lost its documents")
+	for _, pattern := range []string{"mistyped/*.yaml", "blank.yaml"} {
+		write(documents, files(pattern))
+		tf.refuses("apply -auto-approve", "Error: files "+noDocuments, "Policy/wiki-admin")
 	}
+	m.requireResources("route/wiki", "policy/wiki-admin")
+
+	t.Log("an argument that is removed or explicitly empty causes a warning")
+	write(documents)
+	tf.run("plan", "Warning: files "+noDocuments, "It deletes Policy/wiki-admin.")
 	write("documents = []", `files = { "zone.yaml" = "{kind: Zone, name: other}" }`)
 	tf.run("plan", "Warning: documents "+noDocuments, "Route/wiki")
-
-	t.Log("the guide's precondition stops the plan")
-	example := must.Get(os.ReadFile(filepath.Join(providerDir,
-		"examples/resources/iapmesh_config/resource-files.tf")))
-	tf.write(strings.NewReplacer(`"files" {`, `"main" {`+"\n"+documents, `"files"`, `"main"`).
-		Replace(string(example)))
-	tf.refuses("plan", "Resource precondition failed", "matches no files")
 
 	t.Log("the documented way to delete everything causes no warning")
 	write("documents = []")
