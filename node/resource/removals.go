@@ -12,6 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/diag/finding"
 	"github.com/iapmesh/iapmesh/policy"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 // removals finds the addresses that lose their protection although nobody has edited a rule for them: a route
@@ -125,8 +126,8 @@ func (x *removals) takeovers(old *Route) (out []takeover) {
 // fallThrough reports on an address whose requests now go to a route with a shorter path or a wildcard.
 func (x *removals) fallThrough(t takeover) finding.List {
 	moved := fmt.Sprintf("its requests go to %s instead of %s", t.to.Ref(), t.from.Ref())
-	if text := x.opening(t, moved, func(policy.Decision) bool { return true }); text != "" {
-		return finding.List{finding.New(diag.FindingAddressPublic, text, t.objects()...)}
+	if f := x.opening(t, moved, func(policy.Decision) bool { return true }); f != nil {
+		return finding.List{f}
 	}
 
 	text := t.place() + " falls under different rules: " + moved
@@ -141,22 +142,22 @@ func (x *removals) liftedForbid(t takeover, policies []string) finding.List {
 	}
 
 	cause := fmt.Sprintf("%s loses the forbid in Policy/%s", t.from.Ref(), someOf(policies))
-	text := x.opening(t, cause, func(d policy.Decision) bool { return slices.ContainsFunc(d.Policies, isGone) })
-	if text == "" {
+	f := x.opening(t, cause, func(d policy.Decision) bool { return slices.ContainsFunc(d.Policies, isGone) })
+	if f == nil {
 		return nil
 	}
 
-	named := diag.Policy.Refs(policies[:min(len(policies), maxNamed)]...)
-	return finding.List{finding.New(diag.FindingAddressPublic, text, append(t.objects(), named...)...)}
+	f.Objects = append(f.Objects, diag.Policy.Refs(policies[:min(len(policies), maxNamed)]...)...)
+	return finding.List{f}
 }
 
 // opening searches for an anonymous request to an address that was denied and is now allowed. It counts only
-// the denials for which counts returns true. It returns the text of the finding, or "" if there is no such
-// request. If the search is inconclusive, it compares the routes' rules instead, and so fails closed.
-func (x *removals) opening(t takeover, cause string, counts func(policy.Decision) bool) string {
+// the denials for which counts returns true. It returns nil if there is no such request. If the search is
+// inconclusive, it compares the routes' rules instead, and so fails closed.
+func (x *removals) opening(t takeover, cause string, counts func(policy.Decision) bool) *iapmeshv1.Finding {
 	now := x.after.exposure(t.to)
 	if len(now.Permits()) == 0 {
-		return ""
+		return nil
 	}
 
 	base := x.firstRequest(t)
@@ -166,33 +167,43 @@ func (x *removals) opening(t takeover, cause string, counts func(policy.Decision
 		return c.Policy.Slice(&r)
 	}
 
-	example := ""
-	_, unproven := policy.Compare(base, slice(x.before, t.from), slice(x.after, t.to), func(r *policy.Request) bool {
+	var example *policy.Request
+	try := func(r *policy.Request) (more bool) {
 		if x.before.Match(r.Host, r.Path) != t.from || x.after.Match(r.Host, r.Path) != t.to {
 			return true
 		}
-		if was := x.before.Decide(t.from, *r, nil); !was.Allow && counts(was) && x.after.Decide(t.to, *r, nil).Allow {
-			example = describeRequest(r, &base)
-		}
-		return example == ""
-	})
 
-	switch {
-	case example != "":
-		return fmt.Sprintf("%s becomes public: %s, so anyone can send %s without a sign-in", t.place(), cause,
-			example)
-	case unproven != "" && len(widenedBy(now, x.before.exposure(t.from))) > 0:
-		return fmt.Sprintf("%s may become public: %s, and %s allows requests without a sign-in", t.place(), cause,
-			someOf(now.Permits()))
+		was := x.before.Decide(t.from, *r, nil)
+		if !was.Allow && counts(was) && x.after.Decide(t.to, *r, nil).Allow {
+			example = new(*r)
+		}
+		return example == nil
 	}
-	return ""
+	_, unproven := policy.Compare(base, slice(x.before, t.from), slice(x.after, t.to), try)
+
+	var text string
+	switch {
+	case example != nil:
+		if t.isDeclared() { // a forbid may have covered only a part of the route
+			t.path = example.Path
+		}
+		text = fmt.Sprintf("%s becomes public: %s, so anyone can send %s without a sign-in", t.place(), cause,
+			describeRequest(example, &base))
+	case unproven != "" && len(widenedBy(now, x.before.exposure(t.from))) > 0:
+		text = fmt.Sprintf("%s may become public: %s, and %s allows requests without a sign-in", t.place(), cause,
+			someOf(now.Permits()))
+	default:
+		return nil
+	}
+	return finding.New(diag.FindingAddressPublic, text, t.objects()...)
 }
 
 // firstRequest returns the request from which the search starts. The search varies its time and source
 // address, so their values are arbitrary.
 func (x *removals) firstRequest(t takeover) policy.Request {
 	r := policy.Request{Anonymous: true, Method: http.MethodGet, Host: t.from.Example(t.host), Path: t.path,
-		SourceIP: netip.AddrFrom4([4]byte{192, 0, 2, 1}), Now: time.Date(2030, time.January, 7, 12, 0, 0, 0, time.UTC)}
+		SourceIP: netip.AddrFrom4([4]byte{192, 0, 2, 1}),
+		Now:      time.Date(2030, time.January, 7, 12, 0, 0, 0, time.UTC)}
 	if t.from.TCPPort() != "" {
 		r.Method = http.MethodConnect
 	}
