@@ -27,10 +27,17 @@ func (p *previewer) showDeletion(
 	p.note(&p.deleted, ref, diags)
 
 	f := p.dryRun(ctx, deletionOf(ref))
-	if outlives = p.showExposure(ctx, ref, f, diags); outlives == nil {
-		f.unconfirmed = nil // already shown
-		p.showDeletionEffects(ctx, ref, f, diags)
+	outlives = p.showExposure(ctx, ref, f, diags)
+	if outlives != nil { // the deletion takes effect only after the deletion of these routes
+		refs := []resource.Ref{ref}
+		for _, name := range outlives {
+			refs = append(refs, resource.Ref{Kind: "Route", Name: name})
+		}
+		f = p.dryRun(ctx, deletionOf(p.now.withUsers(refs...)...))
 	}
+
+	f.unconfirmed = nil // showExposure has dealt with them
+	p.showDeletionEffects(ctx, ref, f, diags)
 	return outlives
 }
 

@@ -140,7 +140,7 @@ func TestDocumentedCIScriptsManageMeshFromTwoRepositories(t *testing.T) {
 	}
 
 	m, console := startConsoleNode(t)
-	byHand := func(text string) { m.Run("apply", "-f", m.Write("own.yaml", text), "--reason", "urgent", "--wait") }
+	byHand := func(text string) { m.ApplyOverOthers("-f", m.Write("own.yaml", text), "--reason", "urgent", "--wait") }
 
 	r := &ciRunner{CommandLine: harness.NewCommandLine(t, t.TempDir(), t.TempDir()), platform: platformtest.Start(t)}
 	issuer := fmt.Sprintf("%s\n  ca: %q", r.platform.URL, r.platform.CA)

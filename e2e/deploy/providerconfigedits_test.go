@@ -155,7 +155,11 @@ func (e *configEditor) write(m editedMesh, more ...string) {
 
 	split := e.r.IntN(len(more) + 1)
 	harness.WriteFile(e.t, filepath.Join(e.tf.dir, "mesh.yaml"), strings.Join(more[split:], "\n---\n"))
-	e.tf.write(block("config", "main", `name = "main"`, `files = { "mesh.yaml" = file("mesh.yaml") }`,
+	files := `files = { "mesh.yaml" = file("mesh.yaml") }`
+	if split == len(more) { // an empty files argument may not delete anything
+		files = ""
+	}
+	e.tf.write(block("config", "main", `name = "main"`, files,
 		"documents = ["+strings.Join(more[:split], ",\n")+"]"))
 }
 

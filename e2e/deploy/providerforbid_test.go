@@ -134,14 +134,15 @@ func TestTerraformWarnsOfDeletedForbidOnlyIfRouteRemains(t *testing.T) {
 	tf.run("apply -auto-approve")
 
 	write(`["b"]`, `["a", "b"]`)
-	tf.run("plan", "Access may be wider without Policy/a")
+	out, _ := tf.try("plan") // a warning, or an error if Terraform plans the route after the policy
+	tf.checkOutput("plan", out, []string{`allow_public = ["a"]`})
 
 	write(`["b"]`, `["b"]`)
 	tf.saysNothingOf("plan", "Warning")
 
 	m.Run("apply", "-f", m.Write("route.yaml", `{kind: Route, name: unmanaged, zone: a, hosts: [u.example.com],
   answer: {status: 200}, allow: [{anyone: true}]}`))
-	tf.run("plan", "Access may be wider without Policy/a")
+	tf.run("plan", "The leader would reject the change to Policy/a")
 }
 
 func TestTerraformPlanAllowsChangingForEachKeyOfRoute(t *testing.T) {

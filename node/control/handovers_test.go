@@ -171,7 +171,7 @@ func TestApplyWarnsOfRevertingChangeMadeSinceAnotherServiceApplied(t *testing.T)
 		w.write(name, "ana edit a", false)
 
 		req := apply(t, zones(name)+"parents: [a, b]\n")
-		req.Via = "file"
+		req.Via, req.DryRun = "file", true
 		resp := must.Get(w.config.Apply(txn.WithCaller(t.Context(), by), req))
 		got := textsWithCode(resp.Findings, diag.FindingInheritedRevert)
 		if len(got) != 1 || !strings.Contains(got[0], "by "+writerName("ana")) || len(revertsOf(resp)) > 0 {

@@ -37,7 +37,7 @@ func TestPreviousOwnerCannotDeleteAdoptedResource(t *testing.T) {
 	wantActions(t, "delete from a state without an owner", deleteAs(""))
 	wantActions(t, "delete as the owner", deleteAs("second"), "delete Zone/a")
 
-	must.Do(t, errOf2(w.Apply(t.Context(), "admin/bob", apply(t, zones("a")))))
+	w.applyConfirmed("admin/bob", apply(t, zones("a")))
 	wantActions(t, "delete what has no owner", deleteAs("first"), "delete Zone/a")
 
 	applyAs("third", apply(t, zones("a")))

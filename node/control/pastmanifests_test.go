@@ -41,7 +41,8 @@ func TestPastResourcesReturnsEveryEarlierConfiguration(t *testing.T) {
 	_, _, err := w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved)) // returns to the first configuration again
 	recordConfig(err)
 	w.confirm()
-	set(app + zones("last"))
+	w.applyConfirmed("admin/ana", apply(t, app+zones("last")))
+	recordConfig(nil)
 
 	for i, want := range all {
 		got, err := w.PastResources(t.Context(),

@@ -10,6 +10,7 @@ import (
 	"fmt"
 	"os"
 	"os/exec"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -115,6 +116,22 @@ func (c *CommandLine) Run(args ...string) string {
 		c.T.Fatal(err)
 	}
 	return out
+}
+
+// ApplyOverOthers runs "iapmesh apply" like Run, and allows it to revert other writers' changes.
+func (c *CommandLine) ApplyOverOthers(args ...string) string {
+	c.T.Helper()
+	args = append([]string{"apply"}, args...)
+	out, err := c.Try(args...)
+	if err == nil {
+		return out
+	}
+
+	flag := regexp.MustCompile(`--allow-revert [\d.,]+`).FindString(err.Error())
+	if flag == "" {
+		c.T.Fatal(err)
+	}
+	return c.Run(append(args, strings.Fields(flag)...)...)
 }
 
 // VerifiesAuditLog runs "iapmesh audit verify" and returns its output. It retries if an aggregator is slow to
