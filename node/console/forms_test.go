@@ -281,7 +281,7 @@ func TestFormsWarnAboutResourcesManagedByTerraformOrCI(t *testing.T) {
 	upload := func() consolePage { return a.posts("/access/change", "file", crm+"title: Uploaded\n") }
 	a.appliesPreview(upload().formSays(t, http.StatusOK, note))
 	a.appliesPreview(a.submitsForm("/access/resources/Route/crm", "yaml", crm+"title: Edited again\n"))
-	upload().formSays(t, http.StatusOK, "Check before you apply", "View that change")
+	upload().formSays(t, http.StatusOK, "Refused unless you confirm", "View that change")
 }
 
 // signInAsCI returns a function that applies one resource as the Service deploy.
