@@ -216,7 +216,7 @@ func (m *mesh) startAndCheck() {
 	if m.format >= 5 {
 		m.checkOutboxIsDelivered(control)
 		m.checkAdminSessions()
-		m.checkJobToken("job.jwt", http.StatusOK)
+		m.checkJobToken("job.jwt", http.StatusForbidden) // the token is valid, but no rule names its Service
 	}
 	if m.format >= 6 {
 		m.checkEditorSession(control)
