@@ -36,6 +36,17 @@ func (s *Set) Close(route string, c Closing) {
 	}
 }
 
+// Closes reports whether a route has a permit that is closed to a caller, for at least some requests.
+func (s *Set) Closes(route string, who identity.Identity) bool {
+	applies := func(c *Closing) bool { return c.Callers(&Request{Principal: who}) }
+	for _, closings := range s.routes[route].closings {
+		if slices.ContainsFunc(closings, applies) {
+			return true
+		}
+	}
+	return false
+}
+
 // closingOf returns the closing that keeps a permit from admitting a request, or nil if there is none.
 func (s *Set) closingOf(rt *route, permit *rule, r *Request) *Closing {
 	for _, c := range rt.closings[permit.id] {

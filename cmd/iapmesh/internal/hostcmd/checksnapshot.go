@@ -38,8 +38,7 @@ func checkSnapshot(ctx context.Context, c *cli.Context, file string, providers [
 			"Use the release that saved the snapshot, or save a new snapshot.")
 	}
 
-	out.UnsafeRules, err = unsafeRulesIn(s)
-	if err != nil {
+	if err := out.reviewRules(s); err != nil {
 		return fmt.Errorf("snapshot %s: %w", file, err)
 	}
 	out.NotChecked = append(out.NotChecked, "whether the owner was revoked after the snapshot",

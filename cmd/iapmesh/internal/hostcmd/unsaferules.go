@@ -2,9 +2,12 @@ package hostcmd
 
 import (
 	"fmt"
+	"strings"
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/snapshotfile"
+	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
@@ -17,18 +20,42 @@ type unsafeRule struct {
 	Edit     string `json:"edit"`
 }
 
-// unsafeRulesIn returns the unsafe rules in a snapshot's configuration.
-func unsafeRulesIn(s *snapshotfile.Snapshot) (rules []unsafeRule, err error) {
+// reviewRules adds what this release would close in a snapshot's configuration.
+func (out *checkedSnapshot) reviewRules(s *snapshotfile.Snapshot) error {
 	view, err := state.Build(s.Entries, s.Revision)
 	if err != nil {
-		return nil, fmt.Errorf("read the configuration: %w", err)
+		return fmt.Errorf("read the configuration: %w", err)
 	}
 
 	for _, h := range view.Config.Hazards() {
-		rules = append(rules, unsafeRule{Resource: h.Resource.String(), Code: h.Code, Closed: h.Closes(),
-			Problem: h.Effect(), Edit: h.Edit()})
+		out.UnsafeRules = append(out.UnsafeRules, unsafeRule{Resource: h.Resource.String(), Code: h.Code,
+			Closed: h.Closes(), Problem: h.Effect(), Edit: h.Edit()})
 	}
-	return rules, nil
+	out.Warnings = append(out.Warnings, unnamedServiceWarnings(view.Config)...)
+	return nil
+}
+
+// unnamedServiceWarnings lists the routes that would admit a Service if it had no administrative role. This is
+// no mistake unless the Service calls them, which the configuration does not show.
+func unnamedServiceWarnings(config *resource.Configuration) (warnings []string) {
+	for _, service := range config.AdminServices() {
+		if service.HasOnlyAdminTokens() {
+			continue
+		}
+
+		var routes []string
+		for _, r := range config.Routes {
+			if config.Policy.Closes(r.Name, identity.Service(service.Name, service.Groups)) {
+				routes = append(routes, r.Ref().String())
+			}
+		}
+		if len(routes) > 0 {
+			warnings = append(warnings, fmt.Sprintf("%s has an administrative role, so rules for any caller are "+
+				"closed to it on %s. If it calls these routes, add {services: [%s]} to their allow rules",
+				service.Ref(), strings.Join(routes, ", "), service.Name))
+		}
+	}
+	return warnings
 }
 
 // drawUnsafeRules lists the closed rules, and then the rules that stay in force.

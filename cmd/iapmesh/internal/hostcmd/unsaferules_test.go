@@ -1,0 +1,26 @@
+package hostcmd
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/node/resource"
+)
+
+func TestSnapshotCheckListsRoutesThatCloseToAdministrativeService(t *testing.T) {
+	t.Parallel()
+	const mesh = `{kind: Settings, name: mesh, issuer: "https://auth.example.com", sign_in_host: auth.example.com,
+  console: {hosts: [console.example.com], command_line: true, viewers: [service/ci]}}
+--- {kind: Service, name: plan, groups: [ci]}
+--- {kind: Service, name: backup}
+--- {kind: Route, name: wiki, hosts: [wiki.example.com], answer: {status: 200}, allow: [{authenticated: true}]}
+--- {kind: Route, name: api, hosts: [api.example.com], answer: {status: 200}, allow: [{services: [plan]}]}
+--- {kind: Route, name: shop, hosts: [shop.example.com], answer: {status: 200}, allow: [{anyone: true}]}`
+	config := must.Get(resource.Compile(must.Get(resource.Parse("mesh.yaml", []byte(mesh))), nil))
+
+	got := unnamedServiceWarnings(config)
+	if len(got) != 1 || !strings.HasPrefix(got[0], "Service/plan ") || !strings.Contains(got[0], " on Route/wiki. ") {
+		t.Errorf("warnings = %q, want one about Service/plan and Route/wiki", got)
+	}
+}
