@@ -29,6 +29,9 @@ type Classification struct {
 // Classify returns the classification of a code. An unknown code is Refused, and has no Reason.
 func Classify(code string) Classification { return classifications[code] }
 
+// maxRefusals limits the length of an error, because one Policy or provider can affect every route.
+const maxRefusals = 50
+
 // Refuse returns nil if all findings are harmless. Otherwise, it joins one Invalid error for each other
 // finding, with the finding's code, objects and text. Callers first remove the findings that the request
 // confirms. See docs/decisions/0145.
@@ -38,6 +41,10 @@ func Refuse(findings List) error {
 		if Classify(f.Code).Class != Harmless {
 			errs = append(errs, fault.WithCode(fault.New(fault.Invalid, "%s", f.Text), f.Code, f.Objects...))
 		}
+	}
+
+	if more := len(errs) - maxRefusals; more > 0 {
+		errs = append(errs[:maxRefusals], fault.New(fault.Invalid, "and %d more", more))
 	}
 	return errors.Join(errs...)
 }

@@ -61,3 +61,14 @@ func TestUnclassifiedCodeIsRefused(t *testing.T) {
 		t.Errorf("Warnings = %q, want only the harmless finding", got)
 	}
 }
+
+func TestLongRefusalIsShortened(t *testing.T) {
+	t.Parallel()
+	findings := slices.Repeat(List{New(diag.FindingOpenProvider, "open")}, maxRefusals+3)
+
+	errs := fault.List(Refuse(findings))
+	if len(errs) != maxRefusals+1 || errs[maxRefusals].Error() != "and 3 more" {
+		t.Errorf("Refuse returned %d errors, ending with %q; want %d and a count of the rest", len(errs),
+			errs[len(errs)-1], maxRefusals)
+	}
+}
