@@ -70,7 +70,7 @@ func TestStaleApplyConflictsUnlessChangesCameFromSameExport(t *testing.T) {
 			if s.export != "" {
 				req.Exports = map[string]string{exported: s.export}
 			}
-			must.Do(t, errOf2(w.Apply(t.Context(), "admin/"+s.by, req)))
+			w.applyConfirmed("admin/"+s.by, req)
 		}
 
 		req := apply(t, withParent("c"))

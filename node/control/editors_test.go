@@ -104,9 +104,7 @@ func (w *editorWorld) RegisterService(_ *grpc.ServiceDesc, impl any) {
 func (w *editorWorld) ownerApplies(docs ...string) *control.Applied {
 	w.t.Helper()
 	w.clock.advance(time.Second)
-	applied, err := w.Apply(w.t.Context(), "admin/ana", apply(w.t, strings.Join(docs, "\n---\n")))
-	must.Do(w.t, err)
-	return applied
+	return w.applyConfirmed("admin/ana", apply(w.t, strings.Join(docs, "\n---\n")))
 }
 
 // asEditor calls a handler through the interceptor.
