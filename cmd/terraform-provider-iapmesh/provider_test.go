@@ -42,7 +42,8 @@ func configureWith(t *testing.T, ref tftypes.Value) diag.Diagnostics {
 	var s provider.SchemaResponse
 	iapmesh{}.Schema(t.Context(), provider.SchemaRequest{}, &s)
 	config := tftypes.NewValue(s.Schema.Type().TerraformType(t.Context()),
-		map[string]tftypes.Value{"profile": ref})
+		map[string]tftypes.Value{"profile": ref,
+			allowPublicArgument: tftypes.NewValue(tftypes.List{ElementType: tftypes.String}, nil)})
 	var resp provider.ConfigureResponse
 	iapmesh{}.Configure(t.Context(), provider.ConfigureRequest{Config: tfsdk.Config{Raw: config, Schema: s.Schema}},
 		&resp)
