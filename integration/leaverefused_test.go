@@ -59,7 +59,7 @@ func leaveAfter(t *testing.T, mesh *nodetest.Mesh, r *nodetest.Region, meanwhile
 
 	done := make(chan error, 1)
 	go func() {
-		_, err := node.Leave(ctx, r.Config(), node.Env{Now: mesh.Now, NetDial: dial})
+		_, err := node.Leave(ctx, r.Config(), node.Env{Now: mesh.Now, NetDial: dial}, false)
 		done <- err
 	}()
 	select {

@@ -77,7 +77,7 @@ func (c *controlRole) announceRestore() (*iapmeshv1.AnnounceRestoreResponse, err
 	}, nil
 }
 
-// closeAuditLog records where a removed node's audit log ends, and tells the node where to upload the rest.
+// closeAuditLog tells a stopped node where to upload its audit log, and records the log's end if it has left.
 // The node asks each control node in turn, so a follower only returns what is already recorded.
 func (c *controlRole) closeAuditLog(
 	ctx context.Context, id string, source netip.Addr, end *iapmeshv1.AuditLogEnd,

@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"os"
+	"path/filepath"
 
 	"github.com/iapmesh/iapmesh/cluster/enroll"
 	"github.com/iapmesh/iapmesh/cluster/leaderclient"
@@ -166,8 +168,9 @@ func replaceIdentity(dataDir string) error {
 	return identity.Replace(dataDir, append(membership.Files(), replicaDir, sessionsDir)...)
 }
 
-// Leave removes the stopped node described by c from its mesh. See membership.Leave.
-func Leave(ctx context.Context, c Config, env Env) (*membership.Left, error) {
+// Leave removes the stopped node described by c from its mesh. Unless acceptLoss is true, it fails while the
+// node has the only copy of audit records. See membership.Leave.
+func Leave(ctx context.Context, c Config, env Env, acceptLoss bool) (*membership.Left, error) {
 	fallback.Logger(&env.Logger)
 	via, err := c.viaEntrance(env)
 	if err != nil {
@@ -180,7 +183,10 @@ func Leave(ctx context.Context, c Config, env Env) (*membership.Left, error) {
 		if err := drainOutbox(ctx, c, dial); err != nil {
 			return err
 		}
-		left, err = membership.Leave(ctx, c.SealedDirectory(), dial)
+
+		stored, _ := os.ReadDir(filepath.Join(c.DataDir, CollectDir)) // only aggregators have the directory
+		left, err = membership.Leave(ctx, c.SealedDirectory(),
+			membership.LeaveOptions{Dial: dial, HasStore: len(stored) > 0, AcceptLoss: acceptLoss})
 		return err
 	})
 	if err != nil {

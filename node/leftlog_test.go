@@ -1,10 +1,14 @@
 package node_test
 
 import (
+	"os"
+	"path/filepath"
 	"slices"
 	"testing"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/internal/testkit/scenario"
 	"github.com/iapmesh/iapmesh/internal/testkit/tier"
 	"github.com/iapmesh/iapmesh/node"
@@ -44,7 +48,7 @@ func TestLeaveUploadsAndClosesDeletedNodeLog(t *testing.T) {
 		t.Fatal("the deleted proxy's log verifies before Leave, want it unverifiable while its end is unknown")
 	}
 
-	left, err := node.Leave(t.Context(), proxy.Config(), env)
+	left, err := node.Leave(t.Context(), proxy.Config(), env, false)
 	if err != nil || left.Unsent != 0 || left.EndUnknown {
 		t.Fatalf("Leave = %+v, %v; want no unsent records and a known end of the log", left, err)
 	}
@@ -64,10 +68,45 @@ func TestLeaveUploadsAndClosesDeletedNodeLog(t *testing.T) {
 		_, err = node.NewIn(t.Context(), proxy.Config(), env) // sets the earlier log aside
 	}
 	if err == nil {
-		left, err = node.Leave(t.Context(), proxy.Config(), env)
+		left, err = node.Leave(t.Context(), proxy.Config(), env, false)
 	}
 	if err != nil || left.NodeID == id || left.Unsent != 0 {
 		t.Fatalf("Leave after rejoining = %+v, %v; want a new node ID and no unsent records", left, err)
 	}
 	wantDecision(id)
+}
+
+func TestLeaveUploadsMemberLogAndRefusesUnreadableSpool(t *testing.T) {
+	t.Parallel()
+	tier.Long(t)
+
+	mesh := nodetest.Start(t, "eu-west")
+	hasLeft := func(id string) bool {
+		return !slices.ContainsFunc(mesh.Status().Nodes, func(n *iapmeshv1.NodeStatus) bool {
+			return n.Node.Id == id && n.Node.State != iapmeshv1.NodeState_NODE_STATE_LEFT
+		})
+	}
+
+	proxy, ana := mesh.AddNode("px", "proxy"), mesh.In("eu-west").SignIn("ana@example.com")
+	mesh.Cut("px")
+	proxy.EventuallyServes(ana)
+	proxy.Stop()
+	mesh.Heal("px")
+
+	id, env := proxy.NodeID(), node.Env{Now: mesh.Now}
+	acks := filepath.Join(proxy.DataDir(), "spool", "acks")
+	must.Do(t, os.WriteFile(acks, []byte("{"), 0o600))
+	_, err := node.Leave(t.Context(), proxy.Config(), env, false)
+	if !fault.Is(err, fault.Denied) || hasLeft(id) {
+		t.Fatalf("Leave with an unreadable spool: error %v, left %t; want Denied, and a member", err, hasLeft(id))
+	}
+	must.Do(t, os.Remove(acks))
+
+	left, err := node.Leave(t.Context(), proxy.Config(), env, false)
+	if err != nil || left.Unsent != 0 || left.EndUnknown {
+		t.Fatalf("Leave = %+v, %v; want no unsent records and a known end of the log", left, err)
+	}
+	if proof := scenario.ProveLog(t, mesh, id); !proof.Complete {
+		t.Errorf("the log proof after Leave is incomplete (error %v, open ends %v)", proof.Err, proof.OpenEnds)
+	}
 }

@@ -54,8 +54,7 @@ func (d *Departure) Check(ctx context.Context) error {
 			name := verify.NodeByID(d.Nodes, d.Leaving).GetName()
 			return fault.New(fault.Denied, "aggregator %s may have the only copy of audit records: %s. Keep it "+
 				"running until another aggregator has copied them (iapmesh verify audit --aggregator OTHER), stop it, "+
-				"and try again. Alternatively, an owner can accept the loss: iapmesh delete node %[1]s "+
-				"--accept-loss", name, why)
+				"and try again. To give up the records instead, add --accept-loss", name, why)
 		}
 		_ = wait.Sleep(ctx, verify.PollInterval)
 	}

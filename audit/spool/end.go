@@ -34,18 +34,9 @@ func (s *Spool) End() End {
 // ReadEnd is like End, but reads the spool directory of a stopped node without modifying it. It returns
 // NotFound if the directory has no records, and Invalid if it uses a newer format.
 func ReadEnd(dir string) (End, error) {
-	if err := fileformat.CheckFile(filepath.Join(dir, ownerFile), formatVersion); err != nil {
-		return End{}, fmt.Errorf("read audit spool: %w", err)
-	}
-
-	acks := acksFile{}
-	if err := readJSON(filepath.Join(dir, "acks"), &acks); err != nil {
-		return End{}, fmt.Errorf("read audit spool: %w", err)
-	}
-
-	names, err := filepath.Glob(filepath.Join(dir, "*.segment")) // Glob sorts the names
+	names, acks, err := readIndex(dir)
 	if err != nil {
-		return End{}, fmt.Errorf("read audit spool: %w", err)
+		return End{}, err
 	}
 
 	for _, name := range slices.Backward(names) {
@@ -60,6 +51,44 @@ func ReadEnd(dir string) (End, error) {
 		}
 	}
 	return End{}, fault.New(fault.NotFound, "read audit spool: %s has no record", dir)
+}
+
+// ReadDepth is like Depth, but reads the spool directory of a stopped node without modifying it. A directory
+// that does not exist has no records.
+func ReadDepth(dir string) (unsent uint64, err error) {
+	names, acks, err := readIndex(dir)
+	if err != nil {
+		return 0, err
+	}
+
+	for _, name := range names {
+		seg, err := scanFile(name)
+		if err != nil {
+			return 0, fault.New(fault.Unavailable, "read audit spool: %w", err)
+		}
+		if from := max(seg.first, acks[seg.run.String()].Next); seg.seqEnd > from {
+			unsent += seg.seqEnd - from
+		}
+	}
+	return unsent, nil
+}
+
+// readIndex returns the paths of a spool's segments, oldest first, and its acknowledgements.
+func readIndex(dir string) (segments []string, acks acksFile, err error) {
+	if err := fileformat.CheckFile(filepath.Join(dir, ownerFile), formatVersion); err != nil {
+		return nil, nil, fmt.Errorf("read audit spool: %w", err)
+	}
+
+	acks = acksFile{}
+	if err := readJSON(filepath.Join(dir, "acks"), &acks); err != nil {
+		return nil, nil, fmt.Errorf("read audit spool: %w", err)
+	}
+
+	segments, err = filepath.Glob(filepath.Join(dir, "*.segment")) // Glob sorts the names
+	if err != nil {
+		return nil, nil, fmt.Errorf("read audit spool: %w", err)
+	}
+	return segments, acks, nil
 }
 
 func scanFile(name string) (*segment, error) {

@@ -34,6 +34,9 @@ func TestLogEndReadFromDiskMatchesLogEndInMemory(t *testing.T) {
 		if read, err := spool.ReadEnd(dir); err != nil || read != want || s.End() != want {
 			t.Errorf("end on disk = %+v (error %v), in memory = %+v; want %+v", read, err, s.End(), want)
 		}
+		if depth, err := spool.ReadDepth(dir); err != nil || depth != s.Depth() || depth == 0 {
+			t.Errorf("ReadDepth = %d, %v; want the %d unsent records of all runs", depth, err, s.Depth())
+		}
 	}
 }
 

@@ -82,7 +82,7 @@ func (s *Server) MembershipStatus(
 
 	resp := &iapmeshv1.MembershipStatusResponse{State: n.State, Reason: n.Reason, Since: n.StateSince,
 		StateRevision: n.StateRevision}
-	if s.CloseLog != nil && req.AuditLogEnd != nil && n.State == iapmeshv1.NodeState_NODE_STATE_LEFT {
+	if s.CloseLog != nil && req.AuditLogEnd != nil && n.State != iapmeshv1.NodeState_NODE_STATE_REVOKED {
 		resp.AuditLogEnd, resp.Aggregators = s.CloseLog(ctx, n.Id, source, req.AuditLogEnd)
 	}
 	return resp, nil
@@ -111,8 +111,8 @@ func MembershipStatus(
 	return CloseLog(ctx, conn, node, key, nil)
 }
 
-// CloseLog is like MembershipStatus, but also reports where the node's audit log ends. It is used by a
-// stopped node that has left the mesh.
+// CloseLog is like MembershipStatus, but also reports where a stopped node's audit log ends, and asks for the
+// aggregators' addresses. The mesh stores the end only if the node has left.
 func CloseLog(
 	ctx context.Context, conn *meshpeer.Conn, node string, key ed25519.PrivateKey, end *iapmeshv1.AuditLogEnd,
 ) (*iapmeshv1.MembershipStatusResponse, error) {

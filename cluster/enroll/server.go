@@ -65,8 +65,9 @@ type Server struct {
 	// Succession returns the active CA's proof that it succeeds the earlier CAs. If nil, Locate responses omit
 	// the proof. Set it before Run.
 	Succession func() []byte
-	// CloseLog is called when a node that has left reports where its audit log ends. It returns the end that is
-	// now stored in the node's record, and the aggregators' addresses. It may be nil. Set it before Run.
+	// CloseLog is called when a node that is not revoked reports where its audit log ends, or sends an empty end
+	// to find the aggregators. It returns the end that is now stored in the node's record, and the aggregators'
+	// addresses. It may be nil. Set it before Run.
 	CloseLog func(ctx context.Context, node string, source netip.Addr,
 		end *iapmeshv1.AuditLogEnd) (*iapmeshv1.AuditLogEnd, []*iapmeshv1.AggregatorAddress)
 	// AnswerStatus can override the response to a status request. If it returns nil, the response is built from

@@ -11,7 +11,6 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/types/known/durationpb"
 
-	"github.com/iapmesh/iapmesh/cluster/peer"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/membership"
@@ -50,7 +49,7 @@ func (f *fixture) leaveTrial() *trial {
 
 	return &trial{
 		send: func(ctx context.Context, _ grpc.ClientConnInterface, _ ...grpc.CallOption) error {
-			_, err := membership.Leave(ctx, directory, peer.DialConfig{})
+			_, err := membership.Leave(ctx, directory, membership.LeaveOptions{})
 			return err
 		},
 		observe: f.nodeStates, want: "1 LEFT", finish: f.revokeNodes,

@@ -341,7 +341,11 @@ func (m *MeshServer) Leave(
 		m.Controller.Reports.HearAuditLogEnd(node, end)
 	}
 	findings := m.Controller.ExportFindings(m.Controller.Source.Load(), node)
-	at, err := m.Controller.Provision.Leave(ctx, node)
+	leave := m.Controller.Provision.Leave
+	if req.AcceptLoss {
+		leave = m.Controller.Provision.LeaveAcceptingLoss
+	}
+	at, err := leave(ctx, node)
 	if err != nil {
 		return nil, err
 	}

@@ -5,6 +5,9 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
+	"sync"
+	"time"
 
 	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc"
@@ -15,7 +18,9 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/leaderclient"
 	"github.com/iapmesh/iapmesh/cluster/peer"
 	"github.com/iapmesh/iapmesh/internal/auditlog/ship"
-	"github.com/iapmesh/iapmesh/internal/fallback"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
+	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/identity"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -28,44 +33,177 @@ const (
 	lastMaxBytes     = 1 << 60
 )
 
-// lastLog is the audit log of a stopped node that has left the mesh. Such a node cannot use the mesh
-// protocol, so it contacts control nodes over the join protocol. Aggregators still accept its records.
+// aggregatorWithin is how long Leave waits for an aggregator to accept a connection.
+const aggregatorWithin = 5 * time.Second
+
+// lastLog is the audit log of a stopped node that is leaving the mesh, or has left. A node that has left
+// cannot use the mesh protocol, so lastLog contacts control nodes over the join protocol. Aggregators still
+// accept the node's records.
 type lastLog struct {
 	id     *identity.Identity
 	dialer *peer.Dialer // for control nodes
 	dial   peer.DialConfig
-	end    *iapmeshv1.AuditLogEnd // nil if the spool cannot be read
-	unlock func()                 // releases the spool's lock, so that spool.Open can take it
-
-	aggregators []*iapmeshv1.AggregatorAddress
+	end    *iapmeshv1.AuditLogEnd // nil until the upload is over, and if the spool cannot be read
 }
 
-// finish tells the mesh where the log ends and uploads the remaining records. It records anything that failed
-// in left.
-func (l *lastLog) finish(ctx context.Context, left *Left) {
-	fallback.Logger(&l.dial.Logger)
+// handOver uploads the remaining records, and returns how many are still unsent. Unless options accept the
+// loss, it fails if the data directory may hold the only copy of a record. The leader checks the store of an
+// aggregator that is still a member.
+func (l *lastLog) handOver(ctx context.Context, options LeaveOptions) (unsent uint64, err error) {
+	unsent, err = l.countUnsent()
+	if err != nil && !options.AcceptLoss {
+		return 0, fault.New(fault.Denied, "node %s may have the only copy of audit records: %w. Repair the "+
+			"spool and try again. %s", l.id.Name, err, acceptLossAdvice)
+	}
+	if unsent == 0 && !options.HasStore {
+		return 0, nil
+	}
+
+	if deadline, ok := ctx.Deadline(); ok && options.AcceptLoss {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, time.Until(deadline)/2) // keep half of the time for leaving
+		defer cancel()
+	}
+
+	status, err := l.askForAggregators(ctx)
+	switch {
+	case err != nil && options.AcceptLoss:
+		return unsent, nil
+	case err != nil:
+		return unsent, err
+	case status.State == iapmeshv1.NodeState_NODE_STATE_REVOKED:
+		return unsent, errRevoked(l.id, status)
+	}
+
+	var failure error
+	if unsent > 0 {
+		failure = l.uploadAll(ctx, status.Aggregators)
+		unsent, err = l.countUnsent()
+	}
+
+	switch {
+	case options.AcceptLoss:
+		return unsent, nil
+	case err != nil:
+		return unsent, err
+	case unsent > 0:
+		return unsent, fault.New(fault.Denied, "node %s has the only copy of %s: %w. Keep its data directory. "+
+			"When an aggregator is running, try again, or start the node and let it upload the records. %s",
+			l.id.Name, phrase.Count(unsent, "audit record"), cmp.Or(failure, errUploadIncomplete), acceptLossAdvice)
+	case options.HasStore && status.State == iapmeshv1.NodeState_NODE_STATE_LEFT &&
+		status.Reason == keyring.ReasonSilent:
+		return 0, fault.New(fault.Denied, "aggregator %s may have the only copy of audit records: it was "+
+			"removed after seven days of silence, without a check for other copies. Keep its data directory "+
+			"until \"iapmesh verify audit\" passes, and then add --accept-loss", l.id.Name)
+	}
+	return 0, nil
+}
+
+const acceptLossAdvice = "To give up the records instead, add --accept-loss"
+
+var errUploadIncomplete = errors.New("the upload is incomplete")
+
+// spoolDirs returns the spools of the node's earlier identities, followed by its current spool.
+func (l *lastLog) spoolDirs() ([]string, error) {
 	earlier, err := l.id.FormerDirs()
-	if err != nil {
-		l.dial.Logger.Error("cannot upload this node's previous audit logs", "error", err)
+	return append(earlier, l.id.Path(identity.SpoolDir)), err
+}
+
+func (l *lastLog) countUnsent() (unsent uint64, err error) {
+	dirs, err := l.spoolDirs()
+	for _, dir := range dirs {
+		depth, readErr := spool.ReadDepth(dir)
+		unsent += depth
+		err = errors.Join(err, readErr)
 	}
+	return unsent, err
+}
 
-	known := !left.Revision.IsZero() && l.end != nil // the end was sent with the leave request
-	if known && l.end.Stored == l.end.Size && len(earlier) == 0 {
-		return
-	}
+// askForAggregators returns the node's status from another control node. It prefers a response that lists
+// aggregators, and retries until a control node responds or ctx is done.
+func (l *lastLog) askForAggregators(ctx context.Context) (*iapmeshv1.MembershipStatusResponse, error) {
+	var status *iapmeshv1.MembershipStatusResponse
+	failure := errors.New("the node knows no other control node")
+	for range wait.NowAndTicks(ctx, time.Second) {
+		for _, control := range l.id.ControlNodes() {
+			if control.NodeID == l.id.NodeID {
+				continue
+			}
 
-	known = l.close(ctx) || known
-	// The end of the log does not matter for a node that is only an aggregator.
-	left.EndUnknown = !known && (l.id.HasRole(keyring.RoleProxy) || l.id.HasRole(keyring.RoleControl))
-
-	l.unlock()
-	for _, dir := range append(earlier, l.id.Path(identity.SpoolDir)) {
-		unsent, err := l.upload(ctx, dir)
-		if err != nil {
-			l.dial.Logger.Error("could not upload the remaining audit log", "dir", dir, "error", err)
+			resp, err := l.closeAt(ctx, control) // l.end is nil, so this closes nothing
+			if err != nil {
+				failure = err
+				continue
+			}
+			status = resp
+			if len(status.Aggregators) > 0 {
+				break
+			}
 		}
-		left.Unsent += unsent
+
+		if status != nil {
+			return status, nil
+		}
+		if fault.Is(failure, fault.Unauthenticated) || fault.Is(failure, fault.Denied) {
+			return nil, failure
+		}
 	}
+	return nil, fault.New(fault.Unavailable, "leave the mesh: no leader responded: %w", failure)
+}
+
+// uploadAll sends all spools to the aggregators. Opening a spool starts a new run of the log, so the spools
+// stay untouched unless an aggregator is reachable.
+func (l *lastLog) uploadAll(ctx context.Context, aggregators []*iapmeshv1.AggregatorAddress) error {
+	aggregators = slices.DeleteFunc(aggregators,
+		func(a *iapmeshv1.AggregatorAddress) bool { return a.NodeId == l.id.NodeID })
+	reachable, err := l.findReachable(ctx, aggregators)
+	if err != nil {
+		return err
+	}
+	aggregators[0], aggregators[reachable] = aggregators[reachable], aggregators[0]
+
+	dirs, err := l.spoolDirs()
+	for _, dir := range dirs {
+		err = errors.Join(err, l.upload(ctx, dir, aggregators))
+	}
+	return err
+}
+
+// findReachable returns the index of the first aggregator to accept a connection.
+func (l *lastLog) findReachable(
+	ctx context.Context, aggregators []*iapmeshv1.AggregatorAddress,
+) (int, error) {
+	if len(aggregators) == 0 {
+		return 0, errors.New("the control nodes name no aggregator to upload to")
+	}
+	dialer, err := l.aggregatorDialer(l.id)
+	if err != nil {
+		return 0, err
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, aggregatorWithin)
+	defer cancel()
+
+	reached := make(chan int, len(aggregators))
+	var probes sync.WaitGroup
+	for i, a := range aggregators {
+		probes.Go(func() {
+			for range wait.NowAndTicks(ctx, time.Second) {
+				if conn, err := dialer.Dial(ctx, peer.ProtoAudit, a.NodeId, a.Address); err == nil {
+					conn.Close()
+					reached <- i
+					cancel()
+					return
+				}
+			}
+		})
+	}
+	probes.Wait()
+
+	if len(reached) == 0 {
+		return 0, errors.New("no aggregator is reachable")
+	}
+	return <-reached, nil
 }
 
 // close sends the end of the log to each control node in turn, until one confirms that it is stored in the
@@ -75,14 +213,7 @@ func (l *lastLog) close(ctx context.Context) bool {
 		if control.NodeID == l.id.NodeID {
 			continue
 		}
-		resp, err := l.closeAt(ctx, control)
-		if err != nil {
-			continue
-		}
-		if len(resp.Aggregators) > 0 {
-			l.aggregators = resp.Aggregators
-		}
-		if l.isClosedBy(resp.AuditLogEnd) {
+		if resp, err := l.closeAt(ctx, control); err == nil && l.isClosedBy(resp.AuditLogEnd) {
 			return true
 		}
 	}
@@ -108,65 +239,60 @@ func (l *lastLog) closeAt(
 	return enroll.CloseLog(ctx, conn, l.id.NodeID, l.id.NodeKey(), cmp.Or(l.end, &iapmeshv1.AuditLogEnd{}))
 }
 
-// upload sends the spool in dir to the aggregators, and returns a lower bound on the number of unsent
-// records.
-func (l *lastLog) upload(ctx context.Context, dir string) (unsent uint64, err error) {
-	end, err := spool.ReadEnd(dir)
-	unsent = end.Size - end.Stored
-	if err != nil || unsent == 0 || len(l.aggregators) == 0 {
-		return unsent, err
+// upload sends the spool in dir to the aggregators.
+func (l *lastLog) upload(ctx context.Context, dir string, aggregators []*iapmeshv1.AggregatorAddress) error {
+	unsent, err := spool.ReadDepth(dir)
+	if err != nil || unsent == 0 {
+		return err
 	}
 
 	writer := l.id
 	if dir != l.id.Path(identity.SpoolDir) {
 		if writer, err = l.id.ReadOther(dir); err != nil {
-			return unsent, err
+			return err
 		}
 	}
-
-	shipping, err := l.shipping(writer)
+	dialer, err := l.aggregatorDialer(writer)
 	if err != nil {
-		return unsent, err
+		return err
 	}
 
+	shipping := l.shipping(dialer, aggregators)
 	shipping.Spool, err = spool.Open(spool.Config{Dir: dir, Node: writer.NodeID, Region: writer.Region,
 		Mesh: writer.MeshID, Signer: audit.SignWith(writer.NodeKey()), SegmentBytes: lastSegmentBytes,
 		MaxBytes: lastMaxBytes, Logger: l.dial.Logger, Now: l.dial.Clock})
 	if err != nil {
-		return unsent, err
+		return err
 	}
-
-	err = drain(ctx, shipping)
-	return shipping.Spool.Depth(), err
+	return drain(ctx, shipping)
 }
 
-// shipping returns a configuration that connects to the aggregators as writer, because they accept a log only
-// from the node that wrote it.
-func (l *lastLog) shipping(writer *identity.Identity) (c ship.Config, err error) {
+// aggregatorDialer returns a dialer that authenticates as writer, because aggregators accept a log only from
+// the node that wrote it.
+func (l *lastLog) aggregatorDialer(writer *identity.Identity) (*peer.Dialer, error) {
 	bundle, err := l.id.Bundle()
 	if err != nil {
-		return c, err
+		return nil, err
 	}
 
 	bundle.AnyNode = true // each connection still specifies the node that it expects
 	dial := l.dial
 	dial.Bundle = func() *peer.Bundle { return bundle }
 	if dial.Identity, err = writer.Present(); err != nil {
-		return c, err
+		return nil, err
 	}
+	return peer.NewDialer(dial)
+}
 
-	dialer, err := peer.NewDialer(dial)
-	if err != nil {
-		return c, err
-	}
-
+// shipping returns a shipper's configuration without its spool.
+func (l *lastLog) shipping(dialer *peer.Dialer, aggregators []*iapmeshv1.AggregatorAddress) ship.Config {
 	var ids []string
 	addresses := map[string]string{}
-	for _, a := range l.aggregators {
+	for _, a := range aggregators {
 		ids, addresses[a.NodeId] = append(ids, a.NodeId), a.Address
 	}
 
-	return ship.Config{Logger: dial.Logger, Now: dial.Clock,
+	return ship.Config{Logger: l.dial.Logger, Now: l.dial.Clock,
 		Aggregators: func(context.Context) ([]string, error) { return ids, nil },
 		Connect: func(_ context.Context, id string) (iapmeshv1.AuditIngestServiceClient, func(), error) {
 			conn, err := grpc.NewClient("passthrough:///"+addresses[id], dialer.DialOptions(peer.ProtoAudit, id)...)
@@ -174,7 +300,7 @@ func (l *lastLog) shipping(writer *identity.Identity) (c ship.Config, err error)
 				return nil, nil, fmt.Errorf("connect to aggregator %s: %w", id, err)
 			}
 			return iapmeshv1.NewAuditIngestServiceClient(conn), func() { _ = conn.Close() }, nil
-		}}, nil
+		}}
 }
 
 // drain ships a spool for as long as the upload makes progress, and then closes the spool.

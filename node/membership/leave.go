@@ -3,15 +3,16 @@ package membership
 import (
 	"context"
 	"strings"
-	"sync"
 	"time"
 
 	"github.com/iapmesh/iapmesh/audit/spool"
 	"github.com/iapmesh/iapmesh/cluster/leaderclient"
 	"github.com/iapmesh/iapmesh/cluster/peer"
 	"github.com/iapmesh/iapmesh/internal/diag/finding"
+	"github.com/iapmesh/iapmesh/internal/fallback"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/identity"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -25,8 +26,8 @@ type Left struct {
 	Name     string            `json:"name"`
 	MeshID   string            `json:"mesh"`
 	Revision revision.Revision `json:"-"`
-	// Unsent is a lower bound on the node's audit records that have not reached an aggregator. They remain in
-	// its data directory.
+	// Unsent is the number of audit records that have not reached an aggregator, and remain in the data
+	// directory. It is zero unless their loss was accepted.
 	Unsent uint64 `json:"unsent_audit_records,omitempty"`
 	// EndUnknown is true if the mesh has not confirmed where the node's audit log ends.
 	EndUnknown bool `json:"audit_log_end_unknown,omitempty"`
@@ -39,15 +40,22 @@ type Left struct {
 // leader may have to query the aggregators.
 const leaveWithin = 3 * time.Second
 
+// LeaveOptions configures Leave.
+type LeaveOptions struct {
+	Dial       peer.DialConfig // only NetDial, Via, Clock and Logger are used
+	HasStore   bool            // whether the data directory holds records that the node stored as an aggregator
+	AcceptLoss bool            // leave even if the node has the only copy of audit records
+}
+
 // Leave permanently removes a stopped node from its mesh, authenticating with the identity in its data
-// directory. Even if the node has already left, Leave reports where the audit log ends and uploads the rest
-// of it; the result shows which of these steps failed. It uses only the NetDial, Via, Clock and Logger fields
-// of dial.
+// directory. It first uploads the rest of the audit log, and then reports where the log ends. It does both
+// even if the node has already left.
 //
 // It returns NotFound if the directory does not belong to a node, and Conflict if the node is running. It
 // returns Denied if the node was revoked, or if the mesh would lose its quorum or the only copy of audit
 // records. It returns Unavailable if no leader responds before ctx is done.
-func Leave(ctx context.Context, directory seal.Directory, dial peer.DialConfig) (*Left, error) {
+func Leave(ctx context.Context, directory seal.Directory, options LeaveOptions) (*Left, error) {
+	fallback.Logger(&options.Dial.Logger)
 	id, err := identity.Read(ctx, directory)
 	if err != nil {
 		return nil, err
@@ -60,34 +68,46 @@ func Leave(ctx context.Context, directory seal.Directory, dial peer.DialConfig) 
 	if err != nil {
 		return nil, err
 	}
-	unlock = sync.OnceFunc(unlock)
+	unlock() // the upload takes the same lock when it opens the spool
+
+	dialer, err := id.Dialer(options.Dial)
+	if err != nil {
+		return nil, err
+	}
+
+	log := lastLog{id: id, dialer: dialer, dial: options.Dial}
+	unsent, err := log.handOver(ctx, options)
+	if err != nil {
+		return nil, err
+	}
+
+	if unlock, err = identity.LockStopped(directory.Path); err != nil {
+		return nil, err
+	}
 	defer unlock()
 
-	dialer, err := id.Dialer(dial)
+	log.end = ClosedEnd(id)
+	request := &iapmeshv1.LeaveRequest{AuditLogEnd: log.end, AcceptLoss: options.AcceptLoss}
+	left, err := askToLeave(ctx, id, dialer, request)
 	if err != nil {
 		return nil, err
 	}
 
-	end := ClosedEnd(id)
-	left, err := askToLeave(ctx, id, dialer, end)
-	if err != nil {
-		return nil, err
-	}
-
-	last := lastLog{id: id, dialer: dialer, dial: dial, end: end, unlock: unlock}
-	last.finish(ctx, left)
+	known := (!left.Revision.IsZero() && log.end != nil) || log.close(ctx)
+	// The end of the log does not matter for a node that is only an aggregator.
+	left.EndUnknown = !known && (id.HasRole(keyring.RoleProxy) || id.HasRole(keyring.RoleControl))
+	left.Unsent = unsent
 	return left, nil
 }
 
 // askToLeave sends leave requests to the leader until the node has left.
 func askToLeave(
-	ctx context.Context, id *identity.Identity, dialer *peer.Dialer, end *iapmeshv1.AuditLogEnd,
+	ctx context.Context, id *identity.Identity, dialer *peer.Dialer, req *iapmeshv1.LeaveRequest,
 ) (*Left, error) {
 	leader := &leaderclient.Client{Dialer: dialer, ControlNodes: id.ControlNodes}
 	defer leader.Close()
 
 	left := &Left{NodeID: id.NodeID, Name: id.Name, MeshID: id.MeshID}
-	req := &iapmeshv1.LeaveRequest{AuditLogEnd: end}
 	for within := leaveWithin; ; within = min(2*within, time.Minute) {
 		attempt, cancel := context.WithTimeout(ctx, within)
 		answer, err := leader.Mesh("leave the mesh").Leave(attempt, req)
@@ -111,8 +131,7 @@ func askToLeave(
 			case iapmeshv1.NodeState_NODE_STATE_LEFT:
 				return left, nil
 			case iapmeshv1.NodeState_NODE_STATE_REVOKED:
-				return nil, fault.New(fault.Denied, "leave the mesh: node %s was revoked at %s", id.NodeID,
-					state.Time(st.Since).UTC().Format(time.RFC3339))
+				return nil, errRevoked(id, st)
 			}
 			// After a refusal, ask every control node: there is no further attempt, and this one may lag behind the
 			// node that refused.
@@ -127,8 +146,13 @@ func askToLeave(
 	}
 }
 
-// ClosedEnd returns the end of a stopped node's audit log, or nil if its spool cannot be read. An unreadable
-// spool does not prevent the node from leaving; verification then reports that the end is unknown.
+func errRevoked(id *identity.Identity, status *iapmeshv1.MembershipStatusResponse) error {
+	return fault.New(fault.Denied, "leave the mesh: node %s was revoked at %s", id.NodeID,
+		state.Time(status.Since).UTC().Format(time.RFC3339))
+}
+
+// ClosedEnd returns the end of a stopped node's audit log, or nil if its spool cannot be read. Verification
+// then reports that the end is unknown.
 func ClosedEnd(id *identity.Identity) *iapmeshv1.AuditLogEnd {
 	end, err := spool.ReadEnd(id.Path(identity.SpoolDir))
 	if err != nil {

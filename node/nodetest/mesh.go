@@ -445,7 +445,7 @@ func (r *Region) TryStop() error {
 // Leave makes the node, which must be stopped, leave the mesh.
 func (r *Region) Leave(ctx context.Context) error {
 	_, err := node.Leave(ctx, r.config, node.Env{Logger: r.mesh.logger(),
-		NetDial: r.dialer(), Now: r.mesh.now, Getenv: r.getenv})
+		NetDial: r.dialer(), Now: r.mesh.now, Getenv: r.getenv}, false)
 	return err
 }
 

@@ -126,7 +126,8 @@ func (n *node) confirm(ctx context.Context) error {
 func (n *node) leave(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, 2*time.Minute)
 	defer cancel()
-	if _, err := membership.Leave(ctx, n.directory, peer.DialConfig{NetDial: n.dial}); err != nil {
+	options := membership.LeaveOptions{Dial: peer.DialConfig{NetDial: n.dial}}
+	if _, err := membership.Leave(ctx, n.directory, options); err != nil {
 		return fmt.Errorf("%s: %w", n.id.Name, err)
 	}
 	return nil

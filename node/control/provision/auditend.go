@@ -148,7 +148,7 @@ func (s *Service) CloseAuditLog(ctx context.Context, id string, end *iapmeshv1.A
 		left.AuditLogEnd = s.AuditLogEnd(n)
 
 		t.Put(state.PutNode(&left))
-		recordLeave(t, &left)
+		recordLeave(t, &left, false)
 		return nil
 	})
 	return err
@@ -156,8 +156,11 @@ func (s *Service) CloseAuditLog(ctx context.Context, id string, end *iapmeshv1.A
 
 // recordLeave writes the audit record for a node's graceful departure. The record includes the end position
 // of the node's audit log, so that the position is still known after a restore that loses the node.
-func recordLeave(t *txn.Tx, n *keyring.Node) {
+func recordLeave(t *txn.Tx, n *keyring.Node, lossAccepted bool) {
 	detail := map[string]string{"node": n.ID, "name": n.Name}
+	if lossAccepted {
+		detail["reason"] = "the loss of audit records is accepted"
+	}
 	if end := n.AuditLogEnd; end.Closed {
 		detail["run"], detail["records"] = end.Run, strconv.FormatUint(end.Size, 10)
 	}

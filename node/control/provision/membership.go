@@ -110,6 +110,12 @@ func (s *Service) Leave(ctx context.Context, nodeID string) (at revision.Revisio
 	return at, err
 }
 
+// LeaveAcceptingLoss is like Leave, but does not check for other copies. That gives the node no new power,
+// because it can delete its own records, and verification reports them until an owner accepts the loss.
+func (s *Service) LeaveAcceptingLoss(ctx context.Context, nodeID string) (revision.Revision, error) {
+	return s.leave(ctx, nodeID, &departure{Service: s, acceptLoss: true})
+}
+
 func (s *Service) leave(ctx context.Context, nodeID string, d *departure) (revision.Revision, error) {
 	return s.Act(ctx, "leave", func(t *txn.Tx) error {
 		n, err := t.Node(nodeID)
@@ -131,7 +137,7 @@ func (s *Service) leave(ctx context.Context, nodeID string, d *departure) (revis
 		if gone.State == n.State { // the node had already left
 			t.Upkeep(action.OfNodes)
 		} else {
-			recordLeave(t, &gone)
+			recordLeave(t, &gone, d.acceptLoss)
 		}
 		t.Put(state.PutNode(&gone))
 		return nil

@@ -33,8 +33,8 @@ type MembershipStatusRequest struct {
 	// The features that the node's binary supports. If the node lacks a feature that is in use, the response
 	// reports it as quarantined.
 	Features []string `protobuf:"bytes,3,rep,name=features,proto3" json:"features,omitempty"`
-	// Where the node's audit log ends, for the leader to store. It is sent only by `iapmesh leave`, for a node
-	// that has left. It is empty if the node cannot determine where its log ends.
+	// Where the node's audit log ends, for the leader to store if the node has left. `iapmesh leave` sends it
+	// empty to ask only for the aggregators, or if it cannot determine where the log ends.
 	AuditLogEnd *AuditLogEnd `protobuf:"bytes,4,opt,name=audit_log_end,json=auditLogEnd,proto3" json:"audit_log_end,omitempty"`
 	Stopped     bool         `protobuf:"varint,5,opt,name=stopped,proto3" json:"stopped,omitempty"`  // true if the node refuses all user requests
 	Revision    *Revision    `protobuf:"bytes,6,opt,name=revision,proto3" json:"revision,omitempty"` // the revision of the node's view
@@ -145,7 +145,7 @@ type MembershipStatusResponse struct {
 	Reason string                 `protobuf:"bytes,2,opt,name=reason,proto3" json:"reason,omitempty"`
 	Since  *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=since,proto3" json:"since,omitempty"`
 	// The end of the audit log that is now stored in the node's record. This field and aggregators are set only
-	// if the request has an audit_log_end and the node has left.
+	// if the request has an audit_log_end and the node is not revoked.
 	AuditLogEnd *AuditLogEnd         `protobuf:"bytes,4,opt,name=audit_log_end,json=auditLogEnd,proto3" json:"audit_log_end,omitempty"`
 	Aggregators []*AggregatorAddress `protobuf:"bytes,5,rep,name=aggregators,proto3" json:"aggregators,omitempty"` // where the node can upload its remaining audit records
 	// True if the mesh has no record of the node, and the node may now join with a new identity.
@@ -3453,6 +3453,7 @@ func (x *ServeProviderResponse) GetBody() []byte {
 type LeaveRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	AuditLogEnd   *AuditLogEnd           `protobuf:"bytes,1,opt,name=audit_log_end,json=auditLogEnd,proto3" json:"audit_log_end,omitempty"` // as read from the node's spool; unset if unknown
+	AcceptLoss    bool                   `protobuf:"varint,2,opt,name=accept_loss,json=acceptLoss,proto3" json:"accept_loss,omitempty"`     // lets an aggregator leave although it may have the only copy of audit records
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3492,6 +3493,13 @@ func (x *LeaveRequest) GetAuditLogEnd() *AuditLogEnd {
 		return x.AuditLogEnd
 	}
 	return nil
+}
+
+func (x *LeaveRequest) GetAcceptLoss() bool {
+	if x != nil {
+		return x.AcceptLoss
+	}
+	return false
 }
 
 type LeaveResponse struct {
@@ -4201,9 +4209,11 @@ const file_iapmesh_v1_mesh_proto_rawDesc = "" +
 	"\x04body\x18\x03 \x01(\fR\x04body\x1a9\n" +
 	"\vHeaderEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"K\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"l\n" +
 	"\fLeaveRequest\x12;\n" +
-	"\raudit_log_end\x18\x01 \x01(\v2\x17.iapmesh.v1.AuditLogEndR\vauditLogEnd\"r\n" +
+	"\raudit_log_end\x18\x01 \x01(\v2\x17.iapmesh.v1.AuditLogEndR\vauditLogEnd\x12\x1f\n" +
+	"\vaccept_loss\x18\x02 \x01(\bR\n" +
+	"acceptLoss\"r\n" +
 	"\rLeaveResponse\x120\n" +
 	"\brevision\x18\x01 \x01(\v2\x14.iapmesh.v1.RevisionR\brevision\x12/\n" +
 	"\bfindings\x18\x02 \x03(\v2\x13.iapmesh.v1.FindingR\bfindings\"b\n" +

@@ -272,8 +272,8 @@ type MeshServiceClient interface {
 	// ServeProvider forwards an identity provider's HTTP request to the leader and returns the response. The
 	// leader authenticates the request itself. Only proxies and control nodes can call it.
 	ServeProvider(ctx context.Context, in *ServeProviderRequest, opts ...grpc.CallOption) (*ServeProviderResponse, error)
-	// Leave removes the calling node from the mesh. It fails for an aggregator that may hold the only copy of
-	// audit records.
+	// Leave removes the calling node from the mesh. Unless accept_loss is set, it fails for an aggregator that
+	// may hold the only copy of audit records.
 	Leave(ctx context.Context, in *LeaveRequest, opts ...grpc.CallOption) (*LeaveResponse, error)
 	// ProposeSuccessor registers a pending successor for a provisioning key. Only the key's rotator, the node
 	// assigned to rotate it, can call it.
@@ -502,8 +502,8 @@ type MeshServiceServer interface {
 	// ServeProvider forwards an identity provider's HTTP request to the leader and returns the response. The
 	// leader authenticates the request itself. Only proxies and control nodes can call it.
 	ServeProvider(context.Context, *ServeProviderRequest) (*ServeProviderResponse, error)
-	// Leave removes the calling node from the mesh. It fails for an aggregator that may hold the only copy of
-	// audit records.
+	// Leave removes the calling node from the mesh. Unless accept_loss is set, it fails for an aggregator that
+	// may hold the only copy of audit records.
 	Leave(context.Context, *LeaveRequest) (*LeaveResponse, error)
 	// ProposeSuccessor registers a pending successor for a provisioning key. Only the key's rotator, the node
 	// assigned to rotate it, can call it.

@@ -17,6 +17,7 @@ import (
 // NewLeaveCommand returns the command "iapmesh leave".
 func NewLeaveCommand(c *cli.Context) *cobra.Command {
 	var dir nodeDir
+	var acceptLoss bool
 	cmd := &cobra.Command{
 		Use: "leave", Short: "Permanently remove this machine's node from the mesh",
 		Long: `Decommission the node on this machine. Stop the node first. No administrator profile is
@@ -28,22 +29,24 @@ data directory afterward, because it still contains keys.
 In a mesh with two control nodes, only the leader votes. To remove the leader, run
 "iapmesh transfer leader" before you stop it.
 
-The command uploads the rest of the node's audit log, and the mesh records where the log ends. This
-works even if the node crashed, was deleted, or was removed by its key's --leave-after. If the upload
-fails, the node still leaves; the command prints a warning, and you can run it again.
+The command first uploads the rest of the node's audit log, and the mesh records where the log ends.
+This works even if the node crashed, was deleted, or was removed by its key's --leave-after.
 
-An aggregator cannot leave while it may hold the only copy of some audit records. Restart it and wait
-for another aggregator to replicate them, or have an owner run "iapmesh delete node --accept-loss".`,
+The command fails, and the node stays in the mesh, while the node may have the only copy of audit
+records. For unsent records, try again when an aggregator is running. For an aggregator, restart it
+and wait for another aggregator to copy its records. To give up the records, add --accept-loss.`,
 		Example: `  iapmesh leave --data-dir /var/lib/iapmesh
   iapmesh leave --config /etc/iapmesh/node.yaml --timeout 1m`,
 		RunE: dir.run(c, func(ctx context.Context, config node.Config, _ []string) error {
 			if dir.file == "" {
 				config.Entrance = entranceOf(c, config.DataDir, filepath.Join(setup.DefaultConfigDir, "node.yaml"))
 			}
-			return leaveMesh(ctx, c, config)
+			return leaveMesh(ctx, c, config, acceptLoss)
 		}),
 	}
 	dir.register(cmd)
+	cmd.Flags().BoolVar(&acceptLoss, "accept-loss", false,
+		"leave even if the node has the only copy of audit records")
 	return cmd
 }
 
@@ -57,11 +60,11 @@ func entranceOf(c *cli.Context, dataDir, file string) string {
 	return config.Entrance
 }
 
-func leaveMesh(ctx context.Context, c *cli.Context, config node.Config) error {
+func leaveMesh(ctx context.Context, c *cli.Context, config node.Config, acceptLoss bool) error {
 	ctx, cancel := context.WithTimeout(ctx, c.Timeout)
 	defer cancel()
 	waiting := c.Await("the mesh")
-	gone, err := node.Leave(ctx, config, node.Env{Logger: errorLogger(c, config)})
+	gone, err := node.Leave(ctx, config, node.Env{Logger: errorLogger(c, config)}, acceptLoss)
 	waiting.Stop()
 
 	if fault.Is(err, fault.Unavailable) && config.Entrance != "" {
@@ -79,14 +82,14 @@ func leaveMesh(ctx context.Context, c *cli.Context, config node.Config) error {
 	}
 
 	if gone.Unsent > 0 {
-		c.Note("warning: no aggregator has the last %s from this node. Before you delete the data directory, "+
-			"rerun the command while an aggregator is running. If the control nodes run 0.3 or older, start the "+
-			"node once more instead: it uploads the records and exits", phrase.Count(gone.Unsent, "audit record"))
+		c.Note("warning: no aggregator has the last %s from this node. To save them, rerun the command while "+
+			"an aggregator is running, before you delete the data directory",
+			phrase.Count(gone.Unsent, "audit record"))
 	}
 	if gone.EndUnknown {
 		c.Note("warning: the mesh has not confirmed where this node's audit log ends. Rerun the command when " +
-			"the mesh has a leader. If that does not help, the spool is damaged or outdated, or the leader runs " +
-			"0.3 or older: \"iapmesh verify audit\" then reports the node, and an owner can accept the unknown end")
+			"the mesh has a leader. If that does not help, the spool is damaged or outdated: " +
+			"\"iapmesh verify audit\" then reports the node, and an owner can accept the unknown end")
 	}
 	for line := range strings.Lines(gone.ExportWarnings) {
 		c.Note("warning: %s", strings.TrimSpace(line))

@@ -110,7 +110,8 @@ prepare_departure() {
 # leave removes the current host's node from the mesh.
 leave() {
 	prepare_departure
-	if loss_accepted; then
+	# In a mesh without aggregators, iapmesh leave cannot upload the node's audit records. keep_records preserves them.
+	if loss_accepted || [ "$(status 'any(members; has_role("aggregator"))')" = false ]; then
 		delete_node "$(machine .node.node_id)" "it is removed"
 	else
 		remote leave || die "leave failed on $address. $(loss_hint)"
