@@ -88,7 +88,6 @@ func TestHelmChartInstallsAndUpgradesOnRealAPIServer(t *testing.T) {
 	run("autoscaling with server-side apply", chartAutoscalesWithServerSideApply)
 	run("autoscaling with client-side apply", chartAutoscalesWithClientSideApply)
 	run("a reinstall without volumes", chartWarnsAboutLostVolumes)
-	run("an upgrade from 0.3", func(k *harness.KubeCluster) { chartUpgradesFrom(k, harness.Release03(k.T), "iapk_") })
 	run("the Job creates one mesh", chartCreatesOneMesh)
 	run("its keys admit only its pods", chartAdmitsOnlyItsPods)
 	run("tokens cannot be verified", chartSaysThatKeysNeedNoToken)
@@ -101,7 +100,7 @@ func TestHelmChartInstallsAndUpgradesOnRealAPIServer(t *testing.T) {
 	run("as a subchart", chartWorksAsSubchart)
 
 	for name, program := range upgradedReleases() {
-		run("an upgrade from "+name, func(k *harness.KubeCluster) { chartUpgradesFrom(k, program(k.T), "iapj_") })
+		run("an upgrade from "+name, func(k *harness.KubeCluster) { chartUpgradesFrom(k, program(k.T)) })
 		run("in sync after a server-side apply over "+name, func(k *harness.KubeCluster) {
 			chartStaysInSync(k, program(k.T), "--server-side")
 		})
@@ -199,9 +198,8 @@ func chartGivesProxiesAToken(k *harness.KubeCluster) {
 	k.Await("no groups are not all groups", "! "+as+"impersonate groups/iapmesh:okta/sre")
 }
 
-// chartUpgradesFrom upgrades from the chart of an earlier release, whose Job stores keys that start with
-// keyPrefix.
-func chartUpgradesFrom(k *harness.KubeCluster, program, keyPrefix string) {
+// chartUpgradesFrom upgrades from the chart of an earlier release.
+func chartUpgradesFrom(k *harness.KubeCluster, program string) {
 	k.Write("values.yaml", releasedValues)
 	k.Does("helm install mesh -f values.yaml " + filepath.Join(program, "../../src", chart))
 	k.Does("helm upgrade mesh --reuse-values " + chart + "; helm upgrade mesh -f values.yaml " + chart)
@@ -213,7 +211,7 @@ func chartUpgradesFrom(k *harness.KubeCluster, program, keyPrefix string) {
 	// configuration.
 	k.Write("values.yaml", controlValues+"create: {trustDomain: mesh.example.com}")
 	k.Does(asKubelet + "helm uninstall mesh; helm install mesh -f values.yaml " + chart +
-		"; PATH=" + filepath.Dir(program) + ":$PATH; job; secret iapmesh-join key | grep ^" + keyPrefix)
+		"; PATH=" + filepath.Dir(program) + ":$PATH; job; secret iapmesh-join key | grep ^iapj_")
 }
 
 func kubernetesModuleCreatesOrJoins(k *harness.KubeCluster) {

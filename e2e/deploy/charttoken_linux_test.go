@@ -99,10 +99,13 @@ func chartSaysThatKeysNeedNoToken(k *harness.KubeCluster) {
 		k.T.Errorf("with create.token=never, the manifest still uses service account tokens, want none:\n%s", never)
 	}
 
-	k.Does(upgrade + " --set create.token=always")
-	k.Refuses(job, "No mesh was created")
-	k.Does(upgrade)
-	const why = "not a signed JWT"
+	for _, mode := range []string{"", " --set create.token=auto", " --set create.token=always"} {
+		k.Does(upgrade + mode)
+		k.Refuses(job, "not a signed JWT")
+	}
+
+	k.Does(upgrade + " --set create.token=never")
+	const why = "create.token is never"
 	if log := k.Does(job); !strings.Contains(log, "Anyone who copies these keys can join") ||
 		!strings.Contains(log, why) {
 		k.T.Errorf("the Job's log does not warn that its keys need no token, and why: %s", log)

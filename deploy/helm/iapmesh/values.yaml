@@ -19,7 +19,7 @@ create:
   trustDomain: ""           # such as mesh.example.com
   keyTTL: 365d              # how long new pods can join with the keys that the Job stores. At most 366d
   leaveAfter: ""            # such as 10m: pods with roles: [proxy] that join with the Job's key are removed after being unreachable this long. Default: seven days
-  token: auto               # whether joining also requires the pod's token. auto: if the mesh can verify it. always: the Job fails if the mesh cannot. never: the key is sufficient
+  token: always             # always: joining also requires the pod's token, and the Job fails if the mesh cannot verify it. never: the key is sufficient. auto is the same as always
   serviceAccounts: []       # additional service accounts in this namespace whose pods may use the key in join.secret, such as for a second release
   activeDeadlineSeconds: 900 # the Job fails after this time, even if its pod has not started. `helm upgrade` starts a new one
   job: true                 # set to false to omit the Job. With Argo CD, do so once the mesh exists, so that syncs do not wait for the Job

@@ -63,8 +63,9 @@ func NewInitKubernetesCommand(c *cli.Context) *cobra.Command {
 rerun: no mesh is created if the volume already holds a node, if any of the Secrets exists, or if any
 address in --control-nodes or join.addresses accepts a connection.
 
-If the mesh can verify this cluster's tokens, the keys require a token from one of the service
-accounts in IAPMESH_JOIN_ACCOUNTS or IAPMESH_AGGREGATOR_ACCOUNTS.`,
+The keys require a token from one of the service accounts in IAPMESH_JOIN_ACCOUNTS or
+IAPMESH_AGGREGATOR_ACCOUNTS, and the command fails if the mesh could not verify this cluster's tokens.
+Without these variables, the keys require no token.`,
 		Example: `  iapmesh init-kubernetes --config node.yaml --trust-domain mesh.example.com \
     --mesh-secret mesh-created --profile-secret mesh-admin --join-secret iapmesh-join \
     --aggregator-secret mesh-aggregator-join`,
@@ -83,7 +84,7 @@ accounts in IAPMESH_JOIN_ACCOUNTS or IAPMESH_AGGREGATOR_ACCOUNTS.`,
 		"lifetime of the two provisioning keys")
 	f.Var(cli.Silence{Lifetime: &k.leaveAfter}, "leave-after", "same as in \"issue key\"; applies to the key "+
 		"for control nodes and proxies")
-	f.BoolVar(&k.requireToken, "require-token", false, "fail if the keys cannot be made to require a token")
+	f.BoolVar(&k.requireToken, "require-token", false, "fail if no service accounts are listed")
 	f.StringVar(&k.meshSecret, "mesh-secret", "", "`NAME` of the Secret that marks the mesh as created")
 	f.StringVar(&k.profileSecret, "profile-secret", "",
 		"`NAME` of the Secret for the administrator profile")

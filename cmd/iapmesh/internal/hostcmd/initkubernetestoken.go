@@ -2,7 +2,6 @@ package hostcmd
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"os"
 	"strings"
@@ -13,8 +12,8 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// The chart lists each key's service accounts in these environment variables, separated by spaces. They are
-// not flags, because the chart must also work with a 0.3 image, which would reject an unknown flag.
+// The chart lists each key's service accounts in these environment variables, separated by spaces. It omits
+// them if create.token is never.
 const (
 	joinAccountsVariable       = "IAPMESH_JOIN_ACCOUNTS"
 	aggregatorAccountsVariable = "IAPMESH_AGGREGATOR_ACCOUNTS"
@@ -30,33 +29,33 @@ type podTokens struct {
 	issuer kubesecret.Issuer
 }
 
-// findTokens determines whether the mesh can verify this cluster's tokens, and returns the token requirements
-// for the keys.
+// findTokens returns the token requirements for the keys. It fails if the chart asks for tokens that the mesh
+// could not verify, because the keys would then be bearer credentials for control nodes.
 func (k *kubernetesInit) findTokens(ctx context.Context) (podTokens, error) {
 	t := podTokens{
 		JoinAccounts:       strings.Fields(os.Getenv(joinAccountsVariable)),
 		AggregatorAccounts: strings.Fields(os.Getenv(aggregatorAccountsVariable)),
 	}
+	if len(t.JoinAccounts) == 0 || len(t.AggregatorAccounts) == 0 {
+		if k.requireToken {
+			return t, cli.Usagef("--require-token needs %s and %s", joinAccountsVariable, aggregatorAccountsVariable)
+		}
+		return podTokens{NoToken: "create.token is never"}, nil
+	}
+
 	public, err := fetch.NewClient("", 0)
 	if err != nil {
 		return t, err
 	}
-
-	if len(t.JoinAccounts) == 0 || len(t.AggregatorAccounts) == 0 {
-		err = errors.New("create.token is never, or the chart is older than the image")
-	} else {
-		t.issuer, err = k.secrets.Issuer(ctx, public)
-	}
-
-	switch {
-	case err == nil:
-		t.HoldsKeys = t.issuer.Keys != nil
-		return t, nil
-	case k.requireToken || ctx.Err() != nil:
+	if t.issuer, err = k.secrets.Issuer(ctx, public); err != nil {
 		return t, cli.Hint(fmt.Errorf("the keys cannot require a token: %w", err),
-			"No mesh was created. With create.token: auto, the Job falls back to keys that do not require a token.")
+			"No mesh was created, because anyone who copied a key could join it as a control node. Make the "+
+				"cluster's issuer reachable, and run helm upgrade. To accept keys without tokens, set "+
+				"create.token: never.")
 	}
-	return podTokens{NoToken: err.Error()}, nil
+
+	t.HoldsKeys = t.issuer.Keys != nil
+	return t, nil
 }
 
 // rule returns the token rule for a key, or nil if accounts is empty.

@@ -7,7 +7,7 @@ nothing.
 {{- if and .Values.create.trustDomain (dig "job" true .Values.create) (not (lookup "v1" "Secret" .Release.Namespace $meshSecret)) }}
 {{- $profileSecret := printf "%s-admin" .Release.Name }}
 {{- $aggregatorSecret := include "iapmesh.aggregatorSecret" . }}
-{{- $token := .Values.create.token | default "auto" }}
+{{- $requiresToken := ne (toString .Values.create.token) "never" }}
 {{- $account := $name }}
 {{- if and .Values.config.seal (ne .Values.serviceAccountName "default") }}
   {{- /* The Job encrypts the first volume, so it must authenticate to the key provider as the nodes do. */}}
@@ -83,7 +83,7 @@ spec:
             {{- with .Values.create.leaveAfter }}
             - --leave-after={{ . }}
             {{- end }}
-            {{- if eq $token "always" }}
+            {{- if $requiresToken }}
             - --require-token
             {{- end }}
             - --mesh-secret={{ $meshSecret }}
@@ -94,10 +94,9 @@ spec:
             - --control-nodes={{ $.Release.Name }}-{{ . }}.{{ include "iapmesh.domain" $ }}:7443
             {{- end }}
           env:
-            {{- if ne $token "never" }}
+            {{- if $requiresToken }}
             {{- /* Include the kubernetesAccess service account, so that a later upgrade can enable that feature. */}}
             {{- $accounts := concat (list .Values.serviceAccountName (include "iapmesh.gatewayAccount" .)) (.Values.create.serviceAccounts | default list) }}
-            # No flags, which an image of 0.3 would refuse.
             - {name: IAPMESH_JOIN_ACCOUNTS, value: {{ $accounts | uniq | join " " | quote }}}
             - {name: IAPMESH_AGGREGATOR_ACCOUNTS, value: {{ quote .Values.serviceAccountName }}}
             {{- end }}
