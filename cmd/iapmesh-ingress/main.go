@@ -37,6 +37,10 @@ func main() {
 }
 
 func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
+	if len(args) > 0 && args[0] == "check" {
+		return check(args[1:], os.Stdin, stdout, stderr)
+	}
+
 	var o options
 	flags := o.flags()
 	flags.SetOutput(io.Discard)

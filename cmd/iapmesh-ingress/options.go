@@ -30,6 +30,7 @@ name it as an editor. To install it, set ingressController.enabled in the iapmes
 
 Usage:
   iapmesh-ingress [flags]
+  iapmesh-ingress check --zones FILE    list the Ingresses that need an edit before an upgrade or a migration
 
 Example:
   iapmesh-ingress --console console.example.com:8443 --trust-domain mesh.example.com --region eu-west \

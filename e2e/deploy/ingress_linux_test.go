@@ -33,7 +33,7 @@ func TestIngressControllerSyncsRoutesFromRealAPIServer(t *testing.T) {
 		"manual-edit": manualEditsAreReverted,
 		"owner":       controllerRefusesOwnerRole,
 		"old-mesh":    controllerExplainsOldMesh,
-		"other-tools": foreignAnnotationsDoNotBlockIngresses,
+		"other-tools": onlyForeignRestrictionsCloseIngresses,
 		"provider":    addingProviderListsAffectedIngresses,
 		"suspended":   suspendedZoneKeepsAddresses,
 	}

@@ -13,11 +13,11 @@ import (
 // These scenarios of TestIngressControllerSyncsRoutesFromRealAPIServer cover migrating existing Ingresses, identity providers and
 // clusters to a mesh.
 
-func foreignAnnotationsDoNotBlockIngresses(f ingressFixture) {
+func onlyForeignRestrictionsCloseIngresses(f ingressFixture) {
 	const solver = "{path: /.well-known/acme-challenge/token, pathType: Exact, " +
 		"backend: {service: {name: cm-acme-http-solver-x7k2p, port: {number: 8089}}}}"
-	f.publish(testIngress{name: "haproxy", annotation: "haproxy.org/allow-list: 198.51.100.0/24"},
-		testIngress{name: "renewing", rawPath: solver},
+	f.put(testIngress{name: "haproxy", annotation: "haproxy.org/allow-list: 198.51.100.0/24"})
+	f.publish(testIngress{name: "renewing", rawPath: solver},
 		testIngress{name: "backend", service: "other"},
 		// The paths and annotations are the defaults of Harbor's chart.
 		testIngress{name: "harbor", paths: []string{"/api/", "/service/", "/v2/", "/c/", "/"}, annotation: `
@@ -28,10 +28,12 @@ func foreignAnnotationsDoNotBlockIngresses(f ingressFixture) {
 	f.kube.Do(f.t, http.MethodPatch, "/api/v1/namespaces/"+f.team+"/services/other",
 		"apiVersion: v1\nkind: Service\nmetadata: {annotations: {konghq.com/plugins: office-only}}")
 
-	f.awaitEvent("haproxy", "Warning AnnotationIgnored", "haproxy.org/allow-list")
-	f.awaitEvent("backend", "Warning AnnotationIgnored", "konghq.com/plugins on the Service other")
+	f.awaitEvent("haproxy", "Warning Invalid", "haproxy.org/allow-list")
+	f.awaitEvent("backend", "Warning Invalid", "konghq.com/plugins on the Service other")
 	f.awaitEvent("renewing", "Warning SolverIgnored", "")
-	for _, target := range []string{"haproxy", "renewing", "backend", "harbor", "harbor/v2/", "harbor/c/login"} {
+	f.awaitResponse("backend", http.StatusForbidden)
+	f.expectResponse("haproxy", http.StatusNotFound)
+	for _, target := range []string{"renewing", "harbor", "harbor/v2/", "harbor/c/login"} {
 		f.expectResponse(target, http.StatusOK)
 	}
 	if events := strings.Join(f.events("harbor"), "\n"); strings.Contains(events, "Warning") {

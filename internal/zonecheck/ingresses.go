@@ -30,18 +30,19 @@ var (
 // IsIngressRoute reports whether a route is named like the routes of an Ingress controller.
 func IsIngressRoute(r *resource.Route) bool { return ingressRouteName.MatchString(r.Name) }
 
-// Opening is a set of Ingresses that may admit more users because a change adds an identity provider to their
-// zone.
+// Opening is a set of Ingresses that may admit more users because a change gives their zone another sole
+// identity provider.
 type Opening struct {
 	Zone, Provider string
 	Ingresses      []string // sorted; NAMESPACE/NAME, or Route/NAME if a route was edited by hand
 }
 
 // Openings returns the Ingresses that a change opens indirectly. Unless an Ingress sets identity_providers,
-// the controller copies them from the zone, and rewrites the routes shortly after the zone changes.
+// the controller gives it the zone's only provider, and rewrites the routes shortly after the zone changes.
+// Adding a second provider opens nothing.
 //
-// A stored route does not say where its providers came from, so an Ingress that explicitly lists all of the
-// zone's previous providers is included too.
+// A stored route does not say where its provider came from, so an Ingress that names the previous provider is
+// included too.
 func Openings(before, after *resource.Configuration) (out []Opening) {
 	for _, zone := range slices.Sorted(maps.Keys(after.DelegatedZones)) {
 		var previous []string
@@ -49,32 +50,30 @@ func Openings(before, after *resource.Configuration) (out []Opening) {
 			previous = editors.IdentityProviders
 		}
 
-		for _, provider := range after.DelegatedZones[zone].IdentityProviders {
-			if slices.Contains(previous, provider) {
-				continue
-			}
+		current := after.DelegatedZones[zone].IdentityProviders
+		if len(current) != 1 || slices.Equal(previous, current) {
+			continue
+		}
 
-			opened := map[string]bool{}
-			for _, r := range after.Routes {
-				if r.Zone == zone && followsZone(after, r, previous) && !r.Takes(provider) &&
-					mayAdmit(after.Policy, r, provider) {
-					opened[ingressOf(after, r)] = true
-				}
+		provider, opened := current[0], map[string]bool{}
+		for _, r := range after.Routes {
+			if r.Zone == zone && followsZone(after, r, previous) && !r.Takes(provider) &&
+				mayAdmit(after.Policy, r, provider) {
+				opened[ingressOf(after, r)] = true
 			}
-			if len(opened) > 0 {
-				out = append(out, Opening{zone, provider, slices.Sorted(maps.Keys(opened))})
-			}
+		}
+		if len(opened) > 0 {
+			out = append(out, Opening{zone, provider, slices.Sorted(maps.Keys(opened))})
 		}
 	}
 	return out
 }
 
-// followsZone reports whether the Ingress controller may have copied these identity providers to a route from
-// its zone.
+// followsZone reports whether the Ingress controller may have chosen a route's identity provider, in a zone
+// with these providers.
 func followsZone(c *resource.Configuration, r *resource.Route, providers []string) bool {
-	omitted := func(provider string) bool { return !r.Takes(provider) }
 	return IsIngressRoute(r) && len(r.Upstreams) > 0 && Editable(c, r) &&
-		!slices.ContainsFunc(providers, omitted)
+		(len(providers) == 0 || slices.ContainsFunc(providers, r.Takes))
 }
 
 func ingressOf(c *resource.Configuration, r *resource.Route) string {
@@ -138,8 +137,8 @@ func sampleUsers(policies *policy.Set, route, provider string) []identity.Identi
 // openingFindings warns about each of a change's [Openings].
 func openingFindings(before, after *resource.Configuration) (out finding.List) {
 	for _, o := range Openings(before, after) {
-		text := fmt.Sprintf("Zone/%s: adding %s to editors.identity_providers may let its users access %s: %s. "+
-			"An Ingress accepts all of its zone's providers, unless it sets identity_providers in the annotation "+
+		text := fmt.Sprintf("Zone/%s: making %s the only identity provider may let its users access %s: %s. "+
+			"An Ingress uses its zone's only provider, unless it sets identity_providers in the annotation "+
 			"iapmesh.dev/route. To keep these users out, first set that field in each Ingress that lacks it",
 			o.Zone, o.Provider, o.Count(), phrase.Some(o.Ingresses, maxListedIngresses))
 		out = append(out, finding.New(diag.FindingOtherRoutes, text, diag.Resource("Zone").Ref(o.Zone),

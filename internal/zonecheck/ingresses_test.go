@@ -36,7 +36,7 @@ func withProviders(t *testing.T, providers, resources string) *resource.Configur
 	return must.Get(resource.Compile(docs, nil))
 }
 
-func TestAddingProviderWarnsIfItsUsersGainAccessToIngress(t *testing.T) {
+func TestReplacingProviderWarnsIfItsUsersGainAccessToIngress(t *testing.T) {
 	t.Parallel()
 	const signedIn, staff = "allow: [{authenticated: true}]", "allow: [{groups: [okta/shop]}]"
 
@@ -64,26 +64,27 @@ func TestAddingProviderWarnsIfItsUsersGainAccessToIngress(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			narrow, wide := withProviders(t, "[okta]", tc.resources), withProviders(t, "[okta, entra]", tc.resources)
+			okta, entra := withProviders(t, "[okta]", tc.resources), withProviders(t, "[entra]", tc.resources)
+			both := withProviders(t, "[okta, entra]", tc.resources)
 
-			found := sideeffect.Filter(zonecheck.Findings(narrow, wide, nil))
+			found := sideeffect.Filter(zonecheck.Findings(okta, entra, nil))
 			named := len(found) == 1 && strings.Contains(found[0].Text, "1 Ingress: shop/orders.")
 			if named != tc.opens || !tc.opens && len(found) > 0 {
 				t.Errorf("findings = %v, want one that names the Ingress only if the new provider opens it (opens = %v)",
 					found, tc.opens)
 			}
-			if got := append(zonecheck.Openings(wide, narrow), zonecheck.Openings(wide, wide)...); len(got) > 0 {
-				t.Errorf("Openings without a new provider = %v, want none", got)
+			if got := append(zonecheck.Openings(okta, both), zonecheck.Openings(both, okta)...); len(got) > 0 {
+				t.Errorf("Openings after adding or removing a second provider = %v, want none", got)
 			}
 		})
 	}
 }
 
-func TestReplacingProviderReportsIngressOpenedToItsUsers(t *testing.T) {
+func TestRemovingProviderReportsIngressOpenedToRemainingProvider(t *testing.T) {
 	t.Parallel()
 	routes := ingress("allow: [{authenticated: true}]")
 
-	got := zonecheck.Openings(withProviders(t, "[okta]", routes), withProviders(t, "[entra]", routes))
+	got := zonecheck.Openings(withProviders(t, "[okta, entra]", routes), withProviders(t, "[entra]", routes))
 	if len(got) != 1 || got[0].Provider != "entra" {
 		t.Errorf("Openings = %v, want one for the provider entra", got)
 	}

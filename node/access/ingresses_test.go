@@ -22,7 +22,7 @@ upstreams: [{url: "http://web.shop.svc", region: eu}]
 identity_providers: [okta]
 allow: [{authenticated: true}]
 `
-	after := strings.Replace(before, "[okta]}}", "[okta, partners]}}", 1)
+	after := strings.Replace(before, "[okta]}}", "[partners]}}", 1)
 
 	l := leaderWithStaff(t, before)
 	got := must.Get(l.client().Preview(t.Context(), l.dryRun(t, after), 0)).Headline

@@ -28,7 +28,6 @@ const (
 	reasonHostConflict = "HostConflict"
 	reasonNotSynced    = "NotSynced"
 
-	reasonAnnotationIgnored  = "AnnotationIgnored"
 	reasonSolverIgnored      = "SolverIgnored"
 	reasonControllerConflict = "ControllerConflict"
 )
@@ -40,7 +39,6 @@ const (
 
 	maxDetail   = 700 // maximum bytes of an error in a message
 	maxFindings = 5   // maximum Events for the findings of one commit
-	maxIgnored  = 10  // maximum annotations listed in a message
 )
 
 type event struct {
@@ -93,12 +91,6 @@ func (r *reporter) publishedEvents(
 
 // ignoredEvents returns Warnings about the parts of a published Ingress that have no effect.
 func ignoredEvents(result *translate.Result) (events []event) {
-	if len(result.Ignored) > 0 {
-		events = append(events, newEvent(corev1.EventTypeWarning, reasonAnnotationIgnored, "The routes are in "+
-			"force, but do not enforce these annotations, with which another controller may have restricted access: "+
-			sentence(phrase.Some(result.Ignored, maxIgnored))+" Put any restriction in iapmesh.dev/route, and "+
-			"then remove them."))
-	}
 	if result.HasSolverPaths {
 		events = append(events, newEvent(corev1.EventTypeWarning, reasonSolverIgnored, "The ACME challenge "+
 			"paths are ignored, and the other paths are in force. "+sentence(translate.SolverAdvice)))

@@ -20,6 +20,11 @@ import (
 // classAnnotation is the predecessor of spec.ingressClassName, which many charts still set.
 const classAnnotation = "kubernetes.io/ingress.class"
 
+// ClassOf returns the class of an Ingress, or "" if it names none.
+func ClassOf(ing *networkingv1.Ingress) string {
+	return ptr.Deref(ing.Spec.IngressClassName, ing.Annotations[classAnnotation])
+}
+
 // watch caches all objects of one kind, across all namespaces.
 type watch struct {
 	api      rest.Interface
@@ -66,7 +71,7 @@ func (c *Client) trim(object any) (any, error) {
 		maps.DeleteFunc(o.Annotations, unread)
 
 	case *networkingv1.Ingress:
-		class := ptr.Deref(o.Spec.IngressClassName, o.Annotations[classAnnotation])
+		class := ClassOf(o)
 		o.ManagedFields, o.Labels, o.Spec.IngressClassName = nil, nil, &class
 		maps.DeleteFunc(o.Annotations, unread)
 		if !c.manages(o) {

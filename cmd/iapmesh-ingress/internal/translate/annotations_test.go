@@ -1,7 +1,6 @@
 package translate_test
 
 import (
-	"slices"
 	"strings"
 	"testing"
 
@@ -40,7 +39,7 @@ func TestNginxAnnotationsFailClosed(t *testing.T) {
 	}
 }
 
-func TestOtherControllersRestrictionsAreListedAsIgnored(t *testing.T) {
+func TestOtherControllersRestrictionsFailClosed(t *testing.T) {
 	t.Parallel()
 	for _, annotation := range []string{
 		"ingress.kubernetes.io/whitelist-source-range=10.0.0.0/8",
@@ -77,14 +76,13 @@ func TestOtherControllersRestrictionsAreListedAsIgnored(t *testing.T) {
 		"unknown.example.com/ip-allowlist=10.0.0.1",
 	} {
 		key, got := planWith(t, annotation)
-		if got.Problem != nil || got.Change == nil || !slices.Equal(got.Ignored, []string{key}) {
-			t.Errorf("annotation %s: problem = %v, ignored = %q; want a route, with this annotation listed as ignored",
-				annotation, got.Problem, got.Ignored)
+		if got.Change != nil || !strings.Contains(translate.Describe(got.Problem), "does not enforce "+key) {
+			t.Errorf("annotation %s: problem = %v, want no route and a problem that names it", annotation, got.Problem)
 		}
 	}
 }
 
-func TestHarmlessAnnotationsAreNotReported(t *testing.T) {
+func TestHarmlessAnnotationsAreAccepted(t *testing.T) {
 	t.Parallel()
 	for _, annotation := range []string{
 		// The defaults of Harbor's chart.
@@ -120,14 +118,13 @@ func TestHarmlessAnnotationsAreNotReported(t *testing.T) {
 		"helm.sh/resource-policy=keep",
 		"example.com/author=shop",
 	} {
-		if _, got := planWith(t, annotation); got.Problem != nil || got.Change == nil || len(got.Ignored) > 0 {
-			t.Errorf("annotation %s: problem = %v, ignored = %q; want a route and neither",
-				annotation, got.Problem, got.Ignored)
+		if _, got := planWith(t, annotation); got.Problem != nil || got.Change == nil {
+			t.Errorf("annotation %s: problem = %v, want a route", annotation, got.Problem)
 		}
 	}
 }
 
-func TestRestrictionOnServiceIsListedAsIgnored(t *testing.T) {
+func TestRestrictionOnServiceFailsClosed(t *testing.T) {
 	t.Parallel()
 	in := input(t, "paths:", "paths:\n      - {path: /api/, "+backend+"}")
 	in.Services["shop/web"].Annotations = map[string]string{
@@ -137,8 +134,8 @@ func TestRestrictionOnServiceIsListedAsIgnored(t *testing.T) {
 		"service.beta.kubernetes.io/load-balancer-source-ranges": "10.0.0.0/8",
 	}
 
-	want := []string{"cloud.google.com/backend-config on the Service web"}
-	if got := translate.Plan(in)[0]; got.Problem != nil || !slices.Equal(got.Ignored, want) {
-		t.Errorf("problem = %v, ignored = %q; want no problem and %q", got.Problem, got.Ignored, want)
+	const want = "does not enforce cloud.google.com/backend-config on the Service web, so"
+	if got := translate.Plan(in)[0]; got.Change != nil || !strings.Contains(translate.Describe(got.Problem), want) {
+		t.Errorf("problem = %v, want no route and a problem with %q", got.Problem, want)
 	}
 }

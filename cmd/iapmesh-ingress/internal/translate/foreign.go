@@ -1,14 +1,17 @@
 package translate
 
 import (
+	"fmt"
 	"maps"
 	"net/netip"
 	"slices"
 	"strings"
 
+	corev1 "k8s.io/api/core/v1"
 	networkingv1 "k8s.io/api/networking/v1"
 
 	"github.com/iapmesh/iapmesh/internal/text/lazy"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 )
 
 // Other Ingress controllers have hundreds of annotations, and add more in each release. These patterns
@@ -48,30 +51,50 @@ var (
 		`(upstream-|servers)scheme|auth-realm|frame-deny|manage-backend-security|security-group-policy`)
 )
 
-// ignoredRestrictions returns the annotations on an Ingress and its Services that would restrict access under
-// another controller.
-func (in *Input) ignoredRestrictions(ing *networkingv1.Ingress) []string {
-	ignored := restrictionsIn(ing.Annotations)
+// maxListedRestrictions limits the annotations that an error names.
+const maxListedRestrictions = 5
+
+// checkForeignRestrictions rejects the annotations on an Ingress and its Services that would restrict access
+// under another controller. The error omits their values, which may contain credentials.
+func (c *Cluster) checkForeignRestrictions(ing *networkingv1.Ingress) error {
+	found := restrictionsIn(ing.Annotations)
 
 	// Several controllers also read annotations from the backend Services. On GKE, that is the only place to
 	// configure IAP.
-	seen := map[string]bool{}
-	for _, rule := range ing.Spec.Rules {
-		for _, path := range rule.HTTP.Paths {
-			name := path.Backend.Service.Name
-			if seen[name] {
-				continue
-			}
-
-			seen[name] = true
-			for _, key := range restrictionsIn(in.Services[ing.Namespace+"/"+name].Annotations) {
-				if domain, _ := splitKey(key); controllerDomain.MatchString(domain) {
-					ignored = append(ignored, key+" on the Service "+name)
-				}
+	for _, service := range c.backendsOf(ing) {
+		for _, key := range restrictionsIn(service.Annotations) {
+			if domain, _ := splitKey(key); controllerDomain.MatchString(domain) {
+				found = append(found, key+" on the Service "+service.Name)
 			}
 		}
 	}
-	return ignored
+
+	if len(found) == 0 {
+		return nil
+	}
+	return fmt.Errorf("the mesh does not enforce %s, so users whom another controller would refuse could get "+
+		"in: put the restriction in %s, as in allow: [{groups: [GROUP], ips: [CIDR]}], and remove the annotation",
+		phrase.Some(found, maxListedRestrictions), routeAnnotation)
+}
+
+// backendsOf returns the existing Services that an Ingress forwards to, without duplicates.
+func (c *Cluster) backendsOf(ing *networkingv1.Ingress) (services []*corev1.Service) {
+	for _, rule := range ing.Spec.Rules {
+		if rule.HTTP == nil {
+			continue
+		}
+
+		for _, path := range rule.HTTP.Paths {
+			if path.Backend.Service == nil {
+				continue
+			}
+			service := c.Services[ing.Namespace+"/"+path.Backend.Service.Name]
+			if service != nil && !slices.Contains(services, service) {
+				services = append(services, service)
+			}
+		}
+	}
+	return services
 }
 
 func restrictionsIn(annotations map[string]string) (keys []string) {

@@ -54,8 +54,6 @@ type Result struct {
 	Problem error
 	// Warning describes what was omitted from the routes of a published Ingress. It is usually empty.
 	Warning string
-	// Ignored lists the annotations of a published Ingress that would restrict access under another controller.
-	Ignored []string
 	// HasSolverPaths is set if the Ingress has ACME challenge paths, which get no routes.
 	HasSolverPaths bool
 }
@@ -181,7 +179,6 @@ func (p *planner) planIngress(ing *networkingv1.Ingress) Result {
 		r.Change, r.Warning, r.Problem = p.publish(o, ing)
 	}
 	if r.Problem == nil {
-		r.Ignored = p.ignoredRestrictions(ing)
 		return r
 	}
 
@@ -204,7 +201,7 @@ func (p *planner) planDeleted(o owner) Result {
 // publish returns the change that gives an Ingress its routes, and reserves their hosts. A host that another
 // Ingress is giving up becomes free in the next plan, so that the changes of one plan are independent.
 func (p *planner) publish(o owner, ing *networkingv1.Ingress) (_ *Change, warning string, _ error) {
-	template, err := p.templateOf(ing)
+	template, err := p.templateOf(ing, p.stored[o])
 	if err != nil {
 		return nil, "", err
 	}

@@ -58,10 +58,11 @@ func (in *Input) routesOf(
 	return routes, nil
 }
 
-// templateOf returns the route template from an Ingress's annotation, with defaults applied.
-func (in *Input) templateOf(ing *networkingv1.Ingress) (resource.Route, error) {
+// templateOf returns the route template from an Ingress's annotation, with defaults applied. stored holds the
+// Ingress's current routes.
+func (in *Input) templateOf(ing *networkingv1.Ingress, stored []resource.Document) (resource.Route, error) {
 	template, err := routeTemplate(ing.Annotations)
-	if err = cmp.Or(err, checkRules(&ing.Spec)); err != nil {
+	if err = cmp.Or(err, checkRules(&ing.Spec), in.checkForeignRestrictions(ing)); err != nil {
 		return template, err
 	}
 
@@ -79,9 +80,9 @@ func (in *Input) templateOf(ing *networkingv1.Ingress) (resource.Route, error) {
 
 	template.Kind, template.Zone = "Route", zone
 	if template.IdentityProviders == nil {
-		template.IdentityProviders = editors.IdentityProviders
+		template.IdentityProviders, err = defaultProviders(zone, editors, stored)
 	}
-	return template, nil
+	return template, err
 }
 
 func checkRules(spec *networkingv1.IngressSpec) error {
