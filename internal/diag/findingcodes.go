@@ -28,7 +28,8 @@ const (
 	FindingConditionVoid   = "condition_void"   // a rule's condition restricts nobody
 	FindingDenyTypo        = "deny_typo"        // a value in a deny or forbid is evidently misspelled
 	FindingSettingsMissing = "settings_missing" // a route allows a Service, but the mesh has no Settings
-	FindingZonePublic      = "zone_public"      // an editor's route allows anyone in a private zone
+	FindingZonePublic      = "zone_public"      // an editor's route is public or cacheable in a private zone
+	FindingMCPAllPaths     = "mcp_all_paths"    // an MCP route was stored when tool rules opened every path
 	FindingUnsafeStored    = "unsafe_stored"    // a stored resource has a mistake that a change could not add
 )
 

@@ -247,7 +247,7 @@ func (p *meshInfo) decodeNext(
 		}
 
 		doc, gap := skew.Decode(resources[ref])
-		out.Add(doc.Replacing(old), gap)
+		out.Add(doc, gap)
 	}
 	return out, resource.Digest(hashes)
 }

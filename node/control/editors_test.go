@@ -480,5 +480,5 @@ func TestEditorCannotMakeRoutePubliclyCacheableIfZoneForbidsIt(t *testing.T) {
 	undo.Via = confighistory.ViaUndo
 	w.wantOutOfBounds(errOf2(w.send(undo)), "editors.public")
 
-	w.ownerApplies(shopRoute("web", cached))
+	w.ownerApplies(shopRoute("web", cached+", tags: {accept: zone_public}"))
 }

@@ -6,6 +6,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/feature"
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node/resource"
@@ -27,41 +28,37 @@ func (w *fixture) opensPath(path string) bool {
 		Now: w.clock.now()}).Allow
 }
 
-func TestMCPRouteWithoutPathKeepsItsEndpointsWhenEdited(t *testing.T) {
+func TestStoredMCPRouteWithoutPathOpensOnlyDefaultEndpoints(t *testing.T) {
 	t.Parallel()
 	w, ref := startRegions(t), resource.Ref{Kind: "Route", Name: "t"}
-	applyAndEdit := func(allPaths bool, warning string) {
+	reapply := func(fields, warning string, wantHazard bool) {
 		t.Helper()
-		for _, more := range []string{"", "", ", deny: [{tools: [drop]}]", ""} {
-			req := w.mcpRoute(searchOnly + more)
-			applied, err := w.Apply(t.Context(), "admin/ana", req)
-			must.Do(t, err)
-			if !w.opensPath("/mcp") || w.opensPath("/api/v1") != allPaths ||
-				!strings.Contains(strings.Join(applied.Warnings, "\n"), warning) {
-				t.Fatalf("route with %q: want /mcp open, all paths open = %t, and the warning %v; got warnings %q",
-					more, allPaths, warning, applied.Warnings)
-			}
+		req := w.mcpRoute(fields)
+		warnings := strings.Join(must.Get(w.Apply(t.Context(), "admin/ana", req)).Warnings, "\n")
+		if !w.opensPath("/mcp") || w.opensPath("/api/v1") || !strings.Contains(warnings, warning) {
+			t.Errorf("route with %q: want only /mcp open, and the warning %q; got %q", fields, warning, warnings)
+		}
 
-			// Terraform's plan is empty if it reads back the spec that it sent.
-			got, err := w.Resources(t.Context(), ref.Kind, ref.Name)
-			must.Do(t, err)
-			if !slices.Equal(got.Resources[0].Spec, req.Resources[0].Spec) {
-				t.Fatalf("stored spec = %s, want the spec that was sent", got.Resources[0].Spec)
-			}
+		closed := slices.ContainsFunc(w.view().Config.Hazards(),
+			func(h resource.Hazard) bool { return h.Code == diag.FindingMCPAllPaths && h.Closes() })
+		if closed != wantHazard {
+			t.Errorf("route with %q: hazard = %t, want %t", fields, closed, wantHazard)
+		}
+
+		// Terraform's plan is empty if it reads back the spec that it sent.
+		got := must.Get(w.Resources(t.Context(), ref.Kind, ref.Name))
+		if !slices.Equal(got.Resources[0].Spec, req.Resources[0].Spec) {
+			t.Errorf("stored spec = %s, want the spec that was sent", got.Resources[0].Spec)
 		}
 	}
 
-	stored := w.mcpRoute(searchOnly).Resources[0] // as release 0.3 wrote it
+	stored := w.mcpRoute(searchOnly).Resources[0] // as release 0.4 wrote it
 	hash := resource.HashOf(ref, stored.Spec)
 	w.write(state.PutBlob(hash, stored), state.PutManifest(&iapmeshv1.Manifest{
 		Entries: []*iapmeshv1.ManifestEntry{{Kind: ref.Kind, Name: ref.Name, Hash: hash[:]}}}))
-	applyAndEdit(true, "do not protect the server's other paths")
-	if slices.Contains(w.view().FeaturesInUse(), feature.MCPEndpoints) {
-		t.Error("the MCPEndpoints feature is in use after editing a stored route, which would prevent a rollback")
-	}
+	reapply(searchOnly, "stored without an MCP endpoint", true)
 
-	must.Do(t, errOf2(w.Delete(t.Context(), "admin/ana", ref)))
-	applyAndEdit(false, "only at / and /mcp")
+	reapply(searchOnly+", deny: [{tools: [drop]}]", "can allow requests only at / and /mcp", false)
 	if !slices.Contains(w.view().FeaturesInUse(), feature.MCPEndpoints) {
 		t.Error("the MCPEndpoints feature is not in use, so an older node that opens all paths could still join")
 	}

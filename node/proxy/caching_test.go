@@ -1,6 +1,7 @@
 package proxy_test
 
 import (
+	"fmt"
 	"net/http"
 	"strconv"
 	"strings"
@@ -115,6 +116,39 @@ func TestCacheControlIsPrivateIfEitherRegionConsidersRouteProtected(t *testing.T
 		if region := res.Header.Get("X-Iapmesh-Region"); cachingOf(res) != tc.want || region != "us-east" {
 			t.Errorf("rules and expected headers %q: got caching headers %q from region %s, want the expected headers from us-east",
 				tc, cachingOf(res), region)
+		}
+	}
+}
+
+func TestEditorsCacheHeaderHasNoEffectInPrivateZone(t *testing.T) {
+	t.Parallel()
+	const stored = `---
+{kind: Zone, name: shop, editors: {groups: [okta/shop], hosts: [billing.example.com], public: %t}}
+---
+kind: Route
+name: shop.billing
+zone: shop
+hosts: [billing.example.com]
+identity_providers: [okta]
+response_headers: {Cache-Control: "public, max-age=60", CDN-Cache-Control: s-maxage=5}
+` + toApp + forUsers + "%s"
+	const shared = "public, max-age=60|s-maxage=5"
+	mesh := newTestMesh(t, options{app: http.HandlerFunc(cacheable)})
+
+	for name, tc := range map[string]struct {
+		public       bool
+		fields, want string
+	}{
+		"private zone":     {false, "", private},
+		"public zone":      {true, "", shared},
+		"accepted":         {false, "tags: {accept: zone_public}", shared},
+		"an owner's route": {false, "sensitivity: 1", shared},
+	} {
+		mesh.apply(settingsYAML + fmt.Sprintf(stored, tc.public, tc.fields))
+
+		if res := mesh.get("billing.example.com", "/", mesh.ana()); cachingOf(res) != tc.want {
+			t.Errorf("%s: status %d with Cache-Control|CDN-Cache-Control = %q, want %q",
+				name, res.StatusCode, cachingOf(res), tc.want)
 		}
 	}
 }

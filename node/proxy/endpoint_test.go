@@ -29,14 +29,16 @@ func TestMCPToolRuleAllowsOnlyEndpointPaths(t *testing.T) {
 	endpoints := []string{"/mcp", "/mcp/", "/mcp/mcp", "/mcp/mcp/", "/mcp?a=b", "/%6dcp"}
 	belowMCP := []string{"/mcp/tickets/7", "/mcp/mcp/x", "/mcp/mcpx", "/mcp/MCP", "/mcp/mcp;b"}
 	belowRoot := slices.Concat(endpoints, belowMCP, []string{"/admin/export", "/mcp;a", "/mcp%2F"})
+	conventional := []string{"/", "/mcp", "/mcp/"}
+	unconventional := append([]string{"/admin/export", "/mcp/mcp", "/mcp;a", "/mcp%2F"}, belowMCP...)
 
 	for fields, c := range map[string]struct{ open, closed []string }{
 		"mcp: {}, path: /mcp":                   {endpoints, belowMCP},
 		"mcp: {}, path: /mcp, upstream_path: /": {endpoints, belowMCP},
 		"mcp: {}, path: /mcp/":                  {endpoints, belowMCP},
 		"mcp: {at_root: true}":                  {[]string{"/"}, belowRoot},
-		"mcp: {}":                               {open: belowRoot}, // routes as release 0.3 stored them
-		"mcp: {}, path: /":                      {open: belowRoot},
+		"mcp: {}":                               {conventional, unconventional},
+		"mcp: {}, path: /":                      {conventional, unconventional},
 	} {
 		t.Run(fields, func(t *testing.T) {
 			t.Parallel()
@@ -78,7 +80,7 @@ func TestMCPToolRuleAllowsOnlyEndpointPaths(t *testing.T) {
 
 func TestMCPToolRuleDoesNotAllowPlainHTTPRequestsToEndpoint(t *testing.T) {
 	t.Parallel()
-	for fields, restricted := range map[string]bool{"mcp: {}, path: /mcp": true, "mcp: {}": false} {
+	for _, fields := range []string{"mcp: {}, path: /mcp", "mcp: {}"} {
 		var calls atomic.Int64
 		rest := http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 			calls.Add(1)
@@ -88,7 +90,7 @@ func TestMCPToolRuleDoesNotAllowPlainHTTPRequestsToEndpoint(t *testing.T) {
 
 		for _, group := range []string{"okta/eng", "okta/ops", "okta/sre"} {
 			token, _ := mesh.signInAs(group)
-			want := !restricted || group == "okta/sre"
+			want := group == "okta/sre"
 			for _, method := range []string{http.MethodGet, http.MethodDelete} {
 				r, before := mesh.callMCP(token, ""), calls.Load()
 				r.Method = method

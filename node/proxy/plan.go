@@ -174,6 +174,10 @@ func (p *Proxy) planRoute(n *plan, r *resource.Route) *routePlan {
 		digest:  sync.OnceValue(func() [32]byte { return routeDigest(r) }),
 	}
 
+	if len(n.view.Config.ForbiddenCacheHeaders(r)) == 0 {
+		rp.cacheOverrides = cachecontrol.OverridesIn(r.ResponseHeaders)
+	}
+
 	for _, name := range r.Assertion.Headers {
 		rp.assertions = append(rp.assertions, http.CanonicalHeaderKey(name))
 	}
@@ -246,7 +250,6 @@ func (rp *routePlan) planHeaders(claimed map[string]bool, asserted map[string]*r
 		rp.own.names[string(identity.FoldHeader(&buf, name))] = true
 		rp.secrets = append(rp.secrets, &secretHeader{name: http.CanonicalHeaderKey(name), secret: secret})
 	}
-	rp.cacheOverrides = cachecontrol.OverridesIn(r.ResponseHeaders)
 	for name, value := range r.ResponseHeaders {
 		rp.answers = append(rp.answers, header{http.CanonicalHeaderKey(name), value})
 	}

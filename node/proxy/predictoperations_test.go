@@ -1,6 +1,7 @@
 package proxy_test
 
 import (
+	"cmp"
 	"fmt"
 	"io"
 	"math/rand/v2"
@@ -54,7 +55,7 @@ func randomOperations(r *rand.Rand) string {
 		route("db", url, gateway, "", ", accounts: [reader]", ", accounts: [r*]", ", accounts: [ana, gone]",
 			", accounts: [root]") +
 		route("tools", "url: http://APP", "mcp: {}", "", ", tools: [search]", ", tools: [get_*, drop]",
-			", methods: read", ", methods: [PUT, DELETE]") +
+			", methods: read", ", methods: [PUT]") +
 		route("web", "url: http://APP", "", "", ", methods: read") +
 		"---\nkind: Route\nname: far\nhosts: [far.example.com]\nupstreams: [{url: http://APP, region: us-east}]\n" +
 		"---\nkind: Policy\nname: p\ncedar: |\n  @id(\"p\") " + oneOf(r,
@@ -69,12 +70,14 @@ func randomOperations(r *rand.Rand) string {
 // probe is a test request, together with its most recent result.
 type probe struct {
 	route, method string
+	path          string // /mcp if empty
 	op            policy.Operation
 	allowed       bool
 	id            string
 }
 
-// allProbes returns one request of each kind that the rules of randomOperations can distinguish.
+// allProbes returns one request of each kind that the rules of randomOperations can distinguish. It omits
+// DELETE, which needs an MCP session; TestMCPToolRuleAllowsOnlyEndpointPaths checks its predictions.
 func allProbes() (all []probe) {
 	for _, account := range []string{"ana", "reader", "root", "gone"} {
 		all = append(all, probe{route: "db", method: "CONNECT", op: policy.Operation{Account: account}})
@@ -82,8 +85,11 @@ func allProbes() (all []probe) {
 	for _, tool := range []string{"", "search", "get_x", "drop", "other"} {
 		all = append(all, probe{route: "tools", method: "POST", op: policy.Operation{Tool: tool}})
 	}
-	return append(all, probe{route: "tools", method: "GET"}, probe{route: "tools", method: "DELETE"},
-		probe{route: "tools", method: "PUT"}, probe{route: "web", method: "GET"}, probe{route: "web", method: "POST"})
+	for _, method := range []string{"GET", "POST", "PUT"} { // tool rules do not apply outside the endpoint
+		all = append(all, probe{route: "tools", method: method, path: "/api"})
+	}
+	return append(all, probe{route: "tools", method: "GET"}, probe{route: "tools", method: "PUT"},
+		probe{route: "web", method: "GET"}, probe{route: "web", method: "POST"})
 }
 
 // prober is a user with an approved request for temporary/root, together with the probes that the user
@@ -211,13 +217,14 @@ func (m *predictionFixture) send(u *prober, p *probe) {
 
 	req := m.callMCP(u.cookie, body)
 	req.Method, req.Host = p.method, p.route+".example.com"
+	req.URL.Opaque = cmp.Or(p.path, "/mcp")
 	res := m.do(req)
 	p.id, p.allowed = res.Header.Get("X-Request-Id"), res.Header.Get("X-Instance") != ""
 }
 
 // checkPolicyCommands checks that `policy explain` and `policy test` would predict the probe's result.
 func (m *predictionFixture) checkPolicyCommands(u *prober, p probe) {
-	view, path := m.views.Load(), "/mcp"
+	view, path := m.views.Load(), cmp.Or(p.path, "/mcp")
 	if p.route == "db" {
 		path = resource.TunnelPrefix + m.port
 	}
@@ -231,7 +238,7 @@ func (m *predictionFixture) checkPolicyCommands(u *prober, p probe) {
 		m.t.Errorf("user %s: the probe's result is %+v, but Predict = %+v, %v", u.Email, p, got, err)
 	}
 
-	in := policy.TestRequest{User: "u", Method: p.method, URL: "https://" + p.route + "/", Region: "eu-west",
+	in := policy.TestRequest{User: "u", Method: p.method, URL: "https://" + p.route + cmp.Or(p.path, "/"), Region: "eu-west",
 		Tool: p.op.Tool, Account: p.op.Account}
 	if p.op != (policy.Operation{}) {
 		in.Method = http.MethodGet // policy tests are usually written with GET

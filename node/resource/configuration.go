@@ -154,7 +154,7 @@ func compileAfter(earlier *policy.Set, docs []Document, regions []string) (*Conf
 	src.Regions, src.AnyCase = knownRegions(c, regions), c.AnyCase()
 	src.Routes = make([]policy.Route, 0, len(c.Routes))
 	for _, r := range c.Routes {
-		endpoint, conventional := c.mcpEndpoint(r)
+		endpoint, conventional := r.mcpEndpoint()
 		src.Routes = append(src.Routes, policy.Route{
 			Name: r.Name, Zone: r.Zone, Sensitivity: r.Sensitivity, Regions: upstreamRegions(r), Tags: r.Tags,
 			ExactPaths: r.ExactPaths, Operations: r.Operations(),

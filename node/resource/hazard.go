@@ -49,6 +49,8 @@ func (h Hazard) exceeds(earlier Hazard) bool {
 var hazardChecks = []func(*Configuration) []Hazard{
 	func(c *Configuration) []Hazard { return c.closed },
 	(*Configuration).anyBranchWriters,
+	(*Configuration).cachingHazards,
+	(*Configuration).endpointHazards,
 	(*Configuration).voidHazards,
 	(*Configuration).evidentSlips,
 	(*Configuration).servicesWithoutSettings,

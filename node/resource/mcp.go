@@ -1,11 +1,11 @@
 package resource
 
 import (
-	"encoding/json"
 	"net/url"
 	"slices"
 	"strings"
 
+	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/policy"
 )
 
@@ -26,43 +26,29 @@ type MCP struct {
 func (r *Route) lacksEndpoint() bool { return r.MCP != nil && !r.MCP.AtRoot && r.prefix() == "/" }
 
 // Replacing returns d in the form in which the mesh stores it when it replaces old. For a new resource, old
-// is the zero Document. Replacing sets ConventionalEndpoints so that editing an MCP route without a path does
-// not change the route's endpoints.
-//
-// Tool rules on a new route must not expose the server's REST API, but the clients of an older route may
-// depend on every path. Both routes have identical YAML, so ConventionalEndpoints marks the new routes. The
-// marker is stored in the manifest, because a field in the spec would show as permanent drift. Marking the
-// old routes instead would require writes during upgrades and restores, and requiring a path would break
-// existing files.
-//
-// A renamed or recreated route counts as new. Commands that read only files treat every route as new.
+// is the zero Document. Applying an unchanged MCP route keeps its manifest entry, and so its hazard.
 func (d Document) Replacing(old Document) Document {
-	route, _ := d.Spec.(*Route)
-	d.ConventionalEndpoints = route != nil && route.lacksEndpoint()
-	if !d.ConventionalEndpoints {
-		return d
-	}
-
-	var before Route // the leader does not always decode a resource that it replaces, so old.Spec may be nil
-	if json.Unmarshal(old.JSON, &before) == nil && before.lacksEndpoint() {
+	if d.Hash == old.Hash {
 		d.ConventionalEndpoints = old.ConventionalEndpoints
 	}
 	return d
 }
 
 // mcpEndpoint returns the values for the Endpoint and ConventionalEndpoints fields of a policy.Route.
-func (c *Configuration) mcpEndpoint(r *Route) (path string, conventional bool) {
-	if r.MCP == nil || r.lacksEndpoint() && !c.docs[r.Ref()].ConventionalEndpoints {
+func (r *Route) mcpEndpoint() (path string, conventional bool) {
+	if r.MCP == nil {
 		return "", false
 	}
 	return r.prefix(), !r.MCP.AtRoot
 }
 
+const endpointRemedy = "path to the endpoint, such as path: /mcp. If the endpoint is /, set mcp.at_root: true"
+
 // endpointWarnings returns a warning for each route that has tool rules but specifies no endpoint.
 func (c *Configuration) endpointWarnings() (out []RuleWarning) {
 	hasTools := func(item policy.Item) bool { return len(item.Tools) > 0 }
 	for _, r := range c.Routes {
-		if !r.lacksEndpoint() {
+		if !r.lacksEndpoint() || c.lostPaths(r) {
 			continue
 		}
 
@@ -73,12 +59,36 @@ func (c *Configuration) endpointWarnings() (out []RuleWarning) {
 			continue
 		}
 
-		effect := "do not protect the server's other paths"
-		if c.docs[r.Ref()].ConventionalEndpoints {
-			effect = "can allow requests only at / and /mcp"
+		out = append(out, RuleWarning{r.Ref(), "the route does not specify an MCP endpoint, so " + rules +
+			" can allow requests only at / and /mcp. Set " + endpointRemedy})
+	}
+	return out
+}
+
+// lostPaths reports whether a route's tool permits were stored when they applied to every path.
+func (c *Configuration) lostPaths(r *Route) bool {
+	if !r.lacksEndpoint() || c.docs[r.Ref()].ConventionalEndpoints {
+		return false
+	}
+	return slices.ContainsFunc(r.Allow, func(item policy.Item) bool { return len(item.Tools) > 0 }) ||
+		len(c.Policy.CedarForTools(r.Name)) > 0
+}
+
+// endpointHazards reports the routes whose clients may use a path that their tool rules do not cover. No edit
+// introduces this hazard, because an edited route has ConventionalEndpoints.
+func (c *Configuration) endpointHazards() (out []Hazard) {
+	for _, r := range c.Routes {
+		if !c.lostPaths(r) {
+			continue
 		}
-		out = append(out, RuleWarning{r.Ref(), "the route does not specify an MCP endpoint, so " + rules + " " +
-			effect + ". Set path to the endpoint, such as path: /mcp. If the endpoint is /, set mcp.at_root: true"})
+
+		out = append(out, Hazard{
+			Code: diag.FindingMCPAllPaths, Resource: r.Ref(), OnlyIfEdited: true,
+			Problem: "the route was stored without an MCP endpoint, so up to release 0.8, a user who may call one " +
+				"tool can also reach the server's other paths, such as a REST API",
+			ClosedTo: "everything but MCP requests at / and /mcp",
+			Remedy:   "set " + endpointRemedy,
+		})
 	}
 	return out
 }

@@ -87,9 +87,9 @@ type Document struct {
 	Hash   [32]byte
 	Source string // file:line
 
-	// ConventionalEndpoints applies to an MCP route without a path. If it is set, the route's tool rules allow
-	// only / and /mcp. Otherwise they allow every path, as they do on routes stored by release 0.4 or earlier.
-	// The value is stored in the manifest, so it affects neither JSON nor Hash. See [Document.Replacing].
+	// ConventionalEndpoints is set for an MCP route without a path, unless release 0.4 or earlier stored it and
+	// it has not changed since. Up to 0.8, nodes apply the tool rules of such an old route to every path. The
+	// value is stored in the manifest, so it affects neither JSON nor Hash. See [Document.Replacing].
 	ConventionalEndpoints bool
 }
 
@@ -152,7 +152,10 @@ func NewDocument(s Spec, source string) (Document, error) {
 	if err := checkSize(s.Ref(), body); err != nil {
 		return Document{}, err
 	}
-	return Document{Spec: s, JSON: body, Hash: HashOf(s.Ref(), body), Source: source}, nil
+
+	route, _ := s.(*Route)
+	return Document{Spec: s, JSON: body, Hash: HashOf(s.Ref(), body), Source: source,
+		ConventionalEndpoints: route != nil && route.lacksEndpoint()}, nil
 }
 
 // errorf returns an error that identifies the resource both in its message and in its structured list of

@@ -67,6 +67,7 @@ var classifications = map[string]Classification{
 	diag.FindingOpenProvider:    {Refused, "admits anyone who creates an account"},
 	diag.FindingAnonymousLogin:  {Refused, "the node would log in to a server for callers who have no credential"},
 	diag.FindingZonePublic:      {Refused, "publishes a route although an owner has made its zone private"},
+	diag.FindingMCPAllPaths:     {Refused, "a rule for one tool would open the server's other paths on older nodes"},
 	diag.FindingAnyBranch:       {Refused, "anyone who can push a branch or open a pull request could change the mesh"},
 	diag.FindingConditionVoid:   {Refused, "the mesh has proved that users get in without meeting the condition"},
 	diag.FindingDenyTypo:        {Refused, "the users or requests that the rule is meant to deny get in"},

@@ -3,9 +3,9 @@ package controller_test
 import (
 	"strings"
 	"testing"
+	"time"
 
 	corev1 "k8s.io/api/core/v1"
-	networkingv1 "k8s.io/api/networking/v1"
 )
 
 const cachingHeaders = "\nresponse_headers: {Cache-Control: public}"
@@ -52,31 +52,17 @@ func TestNewRouteOmitsPublicCacheControlHeader(t *testing.T) {
 	})
 }
 
-func TestExistingRouteKeepsPublicCacheControlHeader(t *testing.T) {
+func TestExistingRouteLosesPublicCacheControlHeaderWhenZoneBecomesPrivate(t *testing.T) {
 	simulate(t, func(_ *testing.T, f *fixture) {
 		f.store(shopZone + "  public: true")
 		f.create("orders", "orders")
-		f.annotate("orders", "allow: [{groups: [okta/shop]}]"+cachingHeaders)
-		f.settle()
-
-		f.store(shopZone)
-		f.annotate("orders", "alow: []")
-		f.settle()
-		f.wantRoute("orders", "closed")
-
 		f.annotate("orders", onlyLeads+cachingHeaders)
 		f.settle()
 		f.wantCacheControl("orders", "public")
-		f.wantReport("orders", "Published", "")
 
-		f.edit("orders", func(ing *networkingv1.Ingress) {
-			added := ing.Spec.Rules[0]
-			added.Host = "new.shop.example.com"
-			ing.Spec.Rules = []networkingv1.IngressRule{added, ing.Spec.Rules[0]}
-		})
-		f.settle()
-		f.wantCacheControl("orders", "public")
-		f.wantCacheControl("new", "")
-		f.wantOmissionWarning("new")
+		f.store(shopZone)
+		f.advance(time.Minute)
+		f.wantCacheControl("orders", "")
+		f.wantOmissionWarning("orders")
 	})
 }

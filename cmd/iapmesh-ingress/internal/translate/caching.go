@@ -6,7 +6,6 @@ import (
 	"slices"
 
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
-	"github.com/iapmesh/iapmesh/internal/zonecheck"
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
@@ -14,7 +13,7 @@ import (
 // without them, so the Ingress need not fail closed.
 func (in *Input) omitCacheHeaders(route *resource.Route) {
 	route.ResponseHeaders = maps.Clone(route.ResponseHeaders) // all routes of the Ingress share the original
-	for _, name := range zonecheck.RefusedCacheHeaders(in.Config, route) {
+	for _, name := range in.Config.ForbiddenCacheHeaders(route) {
 		delete(route.ResponseHeaders, name)
 	}
 }

@@ -43,9 +43,6 @@ func compileFiles(c *cli.Context, files, regions []string) (*resource.Configurat
 	}
 
 	docs := in.docs
-	for i, d := range docs {
-		docs[i] = d.Replacing(resource.Document{})
-	}
 	config, err := resource.Compile(docs, regions)
 	if err == nil { // only the mesh knows which resources changed, so report every mistake as a warning
 		warnings, err := config.Review(docs, func(resource.Ref) bool { return false }, nil)
@@ -98,10 +95,7 @@ some Cedar policies, the item passes as "not proven". Use --strict to exit with 
 				}
 			}
 
-			results, err := runTests(c, config, regions, parsed)
-			if err != nil {
-				return err
-			}
+			results := config.Policy.RunTestsBy(parsed, target.ForTests(config))
 			return reportTests(c, tests, results, strict)
 		},
 	}
@@ -111,46 +105,6 @@ some Cedar policies, the item passes as "not proven". Use --strict to exit with 
 	cmd.Flags().BoolVar(&strict, "strict", false, "fail if a \"never\" assertion cannot be proven")
 	cmd.Flags().StringSliceVar(&regions, "region", nil, regionsUsage)
 	return cmd
-}
-
-// runTests runs policy tests. The files do not reveal whether an MCP route without a path was stored by an
-// older release. If the tests pass only under that assumption, runTests treats them as passing and prints a
-// warning.
-func runTests(
-	c *cli.Context, config *resource.Configuration, regions []string, tests policy.Tests,
-) ([]policy.TestResult, error) {
-	failed := func(r policy.TestResult) bool { return !r.Pass }
-	results := config.Policy.RunTestsBy(tests, target.ForTests(config))
-
-	var routes []string
-	docs := config.Documents()
-	for i, d := range docs {
-		if d.ConventionalEndpoints {
-			routes = append(routes, d.Ref().String())
-			docs[i].ConventionalEndpoints = false
-		}
-	}
-	if len(routes) == 0 {
-		return results, nil
-	}
-
-	stored, err := config.Recompile(docs, regions)
-	if err != nil {
-		return nil, err
-	}
-	storedResults := stored.Policy.RunTestsBy(tests, target.ForTests(stored))
-
-	const warning = "warning: the tests %s if %s was stored by release 0.4 or earlier, where tool rules " +
-		"allow every path. Set path or mcp.at_root"
-	switch failsNew, failsStored := slices.ContainsFunc(results, failed),
-		slices.ContainsFunc(storedResults, failed); {
-	case failsNew && !failsStored:
-		c.Note(warning, "pass only", strings.Join(routes, " or "))
-		return storedResults, nil
-	case failsStored && !failsNew:
-		c.Note(warning, "would fail", strings.Join(routes, " or "))
-	}
-	return results, nil
 }
 
 // userNames returns the subject, email address and groups of a hypothetical user, for spell checking.

@@ -63,9 +63,6 @@ func validate(docs []resource.Document, regions []string) (validation, error) {
 		Resources: len(docs),
 		Complete:  slices.ContainsFunc(docs, func(d resource.Document) bool { return d.Ref().Kind == "Settings" }),
 	}
-	for i, d := range docs {
-		docs[i] = d.Replacing(resource.Document{})
-	}
 
 	if !result.Complete {
 		var errs []error

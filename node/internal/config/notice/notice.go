@@ -64,12 +64,12 @@ func (r *review) cacheOverrides(ctx context.Context) (notices []Notice) {
 		if len(overrides) == 0 || len(route.Upstreams) == 0 || checker.Always(route) || r.isOpen(route) {
 			continue
 		}
+		if len(r.config.ForbiddenCacheHeaders(route)) > 0 { // proxies ignore these, and a hazard reports them
+			continue
+		}
 
 		cause := fmt.Sprintf("response_headers: with this %s, a CDN or other shared cache may store protected "+
 			"responses and serve them to anyone", strings.Join(slices.Sorted(maps.Keys(overrides)), " and "))
-		if editors := r.config.DelegatedZones[route.Zone]; editors != nil && !editors.Public {
-			cause += ", although editors.public is false in Zone/" + route.Zone
-		}
 		notices = append(notices, Notice{route.Ref(), cause, "remove public and s-maxage"})
 	}
 	return notices
