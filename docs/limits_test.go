@@ -54,7 +54,7 @@ func TestDocumentedLimitsMatchConstants(t *testing.T) {
 	// they are internal, or are stated in the field's reference or in its validation error.
 	exempt := []string{"policy.maxProblems", "policy.maxNames", "policy.maxNearest", "policy.maxPath",
 		"node/resource.maxIconText", "policy.maxIDInName", "policy.maxRemedy", "policy.maxAllCases",
-		"node/resource.maxRequesterCombinations",
+		"node/resource.maxRequesterCombinations", "node/resource.MaxViolations",
 		"node/control/secrets.maxNamedGone", "node/resource.MaxRedirectURI", "node/resource.MaxTokenLife",
 		"node/resource.maxAccountClaims", "node/resource.maxApprovals", "node/resource.maxApproverMFA",
 		"node/resource.maxConsoleMFA", "node/resource.maxGroupsOfRole", "node/resource.maxMisspelt",

@@ -67,6 +67,7 @@ var matchExceptions = []matchException{
 	{"node/resource/groups.go", "checkSplit", 1, "a group name"},
 	{"node/userclient/connect.go", "closeError", 1, "a code in a WebSocket close frame"},
 	{"internal/auditread/coverage.go", "unrecordedByOldControlNodes", 1, "the text that a user searches for"},
+	{"internal/headersecret/hide.go", "IsPlaceholder", 3, "a placeholder in a user's file"},
 }
 
 // reasonCodes are released constants that look like messages but serve as codes: nodes store or send exactly

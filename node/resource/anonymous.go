@@ -36,7 +36,7 @@ func (c *Configuration) anonymousLogin(r *Route) (h Hazard, permits []string) {
 	return Hazard{Code: diag.FindingAnonymousLogin, exposure: exposure,
 		Problem: fmt.Sprintf("%s: anyone could log in to the %s:// upstream, without a sign-in or any credential",
 			r.ruleNames(permits), r.Gateway()),
-		Remedy: "allow groups or users instead, or write authenticated: true for everyone who can sign in"}, permits
+		Remedy: "allow groups or users instead"}, permits
 }
 
 // publicInPrivateZone finds an editor's rules that allow anyone in a zone that is not public. As everywhere
