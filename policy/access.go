@@ -41,7 +41,11 @@ func (s *Set) Terms(route string) []Term {
 	var out []Term
 	if rt := s.routes[route]; rt != nil {
 		for _, r := range rt.rules() {
-			out = append(out, s.term(r, nil))
+			term := s.term(r, nil)
+			if closings := rt.closings[r.id]; len(closings) > 0 && closings[0].Code != "" {
+				term.Who += ", but " + closings[0].String()
+			}
+			out = append(out, term)
 		}
 	}
 	return out

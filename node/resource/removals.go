@@ -16,18 +16,21 @@ import (
 )
 
 // removals finds the addresses that lose their protection although nobody has edited a rule for them: a route
-// is deleted or moves and another route takes over, or a Policy with a forbid is deleted.
+// is deleted or moves and another route takes over, or a forbid is deleted, alone or with its Policy.
 type removals struct {
 	before, after *Configuration
 
-	deletesPolicy bool
-	public        func() []*Route // the routes of after that allow anything without a sign-in
+	losesForbid map[string]bool // by name of the Policy
+	public      func() []*Route // the routes of after that allow anything without a sign-in
 }
 
 func newRemovals(before, after *Configuration) *removals {
-	x := &removals{before: before, after: after}
-	for ref := range before.docs {
-		x.deletesPolicy = x.deletesPolicy || ref.Kind == "Policy" && after.docs[ref].Spec == nil
+	x := &removals{before: before, after: after, losesForbid: map[string]bool{}}
+	for ref, d := range before.docs {
+		if ref.Kind == "Policy" && after.docs[ref].Hash != d.Hash &&
+			slices.ContainsFunc(before.Policy.ForbidsIn(ref.Name), x.isGone) {
+			x.losesForbid[ref.Name] = true
+		}
 	}
 
 	x.public = sync.OnceValue(func() []*Route {
@@ -86,16 +89,18 @@ func (x *removals) vacates(old *Route) bool {
 	return now == nil || now.prefix() != old.prefix() || !slices.Equal(now.Hosts, old.Hosts)
 }
 
-// deletedForbids returns the names of the deleted policies that had a forbid on a route.
+// isGone reports whether the change leaves no forbid with this ID.
+func (x *removals) isGone(id string) bool {
+	p, kept := x.after.Policy.Policy(id)
+	return !kept || !p.Forbid
+}
+
+// deletedForbids returns the names of the policies that lose a forbid, and had a forbid on a route.
 func (x *removals) deletedForbids(old *Route) []string {
-	if !x.deletesPolicy {
+	if len(x.losesForbid) == 0 {
 		return nil
 	}
-
-	return x.before.Policy.Texts(old.Name, true, func(name string) bool {
-		ref := Ref{Kind: "Policy", Name: name}
-		return x.after.docs[ref].Spec == nil && !x.after.hasCedarOf(x.before.docs[ref])
-	})
+	return x.before.Policy.Texts(old.Name, true, func(name string) bool { return x.losesForbid[name] })
 }
 
 // takeovers returns the routes that serve the addresses of old after the change. Besides the route for old's
@@ -134,15 +139,10 @@ func (x *removals) fallThrough(t takeover) finding.List {
 	return finding.List{finding.New(diag.FindingAddressRerouted, text, t.objects()...)}
 }
 
-// liftedForbid reports on an address where one of the deleted policies denied anonymous requests.
+// liftedForbid reports on an address where a deleted forbid of these policies denied anonymous requests.
 func (x *removals) liftedForbid(t takeover, policies []string) finding.List {
-	isGone := func(id string) bool {
-		_, kept := x.after.Policy.Policy(id)
-		return !kept
-	}
-
 	cause := fmt.Sprintf("%s loses the forbid in Policy/%s", t.from.Ref(), someOf(policies))
-	f := x.opening(t, cause, func(d policy.Decision) bool { return slices.ContainsFunc(d.Policies, isGone) })
+	f := x.opening(t, cause, func(d policy.Decision) bool { return slices.ContainsFunc(d.Policies, x.isGone) })
 	if f == nil {
 		return nil
 	}

@@ -41,6 +41,8 @@ func TestRemovalsThatMakeProtectedPathPublic(t *testing.T) {
 		"partly public": {shop + route("admin", "shop", "path: /admin, allow: [{anyone: true, methods: read}]"), shop,
 			"admin: /admin"},
 		"a forbid": {shop + guard, shop, "shop: loses the forbid in Policy/guard"},
+		"a forbid in a Policy that stays": {shop + guard, shop + cedarPolicy("guard", "permit (principal is Service, action, resource)"),
+			"shop: loses the forbid in Policy/guard"},
 		"an opaque forbid": {shop + cedarPolicy("guard", "forbid (principal, action, resource) when { "+
 			"context.http.path == context.http.host }"), shop, "shop: may become public"},
 		"a forbid and a rename": {shop + guard, route("store", "shop", anyone), "shop: Policy/guard"},
