@@ -13,6 +13,7 @@ type Closing struct {
 	Permits []string            // policy IDs
 	Callers func(*Request) bool // reads only Anonymous and Principal
 	Reason  string              // names the callers, as in "accounts of gitlab"
+	Code    string              // the finding code, if the permits are a mistake that status reports
 
 	// Strangers, if not empty, limits the closing to the requests that one of these users would be allowed too.
 	// A member of a group thus keeps what the route's rules give only to that group.
@@ -21,11 +22,19 @@ type Closing struct {
 	SparesPublic bool
 }
 
+// String describes the closing, as in "closed to accounts of gitlab (open_provider)".
+func (c *Closing) String() string {
+	if c.Code == "" {
+		return "closed to " + c.Reason
+	}
+	return "closed to " + c.Reason + " (" + c.Code + ")"
+}
+
 // isTotal reports whether the closing applies to all requests of its callers.
 func (c *Closing) isTotal() bool { return len(c.Strangers) == 0 && !c.SparesPublic }
 
-// Close adds a closing to a route. It must be called before the set is shared, or used for anything other than
-// an [Exposure].
+// Close adds a closing to a route. It must be called before the set is shared, or used for anything other
+// than an [Exposure].
 func (s *Set) Close(route string, c Closing) {
 	rt := s.routes[route]
 	if rt.closings == nil {
@@ -59,8 +68,8 @@ func (s *Set) closingOf(rt *route, permit *rule, r *Request) *Closing {
 	return nil
 }
 
-// allowsAny reports whether a request would be allowed for one of the users, had they signed in in the same way
-// as the request's caller.
+// allowsAny reports whether a request would be allowed for one of the users, had they signed in in the same
+// way as the request's caller.
 func (s *Set) allowsAny(rt *route, r Request, users []identity.Identity) bool {
 	caller := r.Principal
 	return slices.ContainsFunc(users, func(who identity.Identity) bool {

@@ -93,7 +93,7 @@ func (s *Set) conditions(r *rule, missing []miss) (out []Condition) {
 		}
 
 		if requirement.closed != nil {
-			text = "not closed to " + requirement.closed.Reason
+			text = "for other callers: the rule is " + requirement.closed.String()
 		}
 
 		c := Condition{Text: text, About: topicsOf(n), Met: i < 0}

@@ -88,7 +88,8 @@ func (e Exposure) Permits() []string { return idsOf(e.permits) }
 
 // Join returns the exposure to the callers of either e or other.
 func (e Exposure) Join(other Exposure) Exposure {
-	return Exposure{permits: slices.Concat(e.permits, other.permits), forbids: slices.Concat(e.forbids, other.forbids)}
+	return Exposure{permits: slices.Concat(e.permits, other.permits),
+		forbids: slices.Concat(e.forbids, other.forbids)}
 }
 
 // Beyond explains why e may allow more than an earlier exposure. It returns the IDs of e's new or changed

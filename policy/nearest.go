@@ -236,7 +236,7 @@ func (r *rule) texts(missing []miss) []string {
 		text := ""
 		switch {
 		case m.closed != nil:
-			text = "if it were not closed to " + m.closed.Reason
+			text = "if it were not " + m.closed.String()
 		case m.principal:
 			text = r.who.text()
 		case m.action:

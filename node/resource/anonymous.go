@@ -22,13 +22,14 @@ func (c *Configuration) closeToAnonymous(r *Route) []Hazard {
 	}
 
 	h.Resource, h.Closed = r.Ref(), true
-	c.Policy.Close(r.Name, policy.Closing{Permits: permits, Reason: "callers who have not signed in",
+	c.Policy.Close(r.Name, policy.Closing{Permits: permits, Code: h.Code,
+		Reason:  "callers who have not signed in",
 		Callers: func(q *policy.Request) bool { return q.Anonymous }})
 	return []Hazard{h}
 }
 
-// anonymousLogin finds the permits of an SSH or PostgreSQL route that need no sign-in. The node logs in on the
-// caller's behalf, so the server does not ask the caller for a credential either.
+// anonymousLogin finds the permits of an SSH or PostgreSQL route that need no sign-in. The node logs in on
+// the caller's behalf, so the server does not ask the caller for a credential either.
 func (c *Configuration) anonymousLogin(r *Route) (h Hazard, permits []string) {
 	exposure := c.exposure(r)
 	permits = sortedSet(append(exposure.Permits(), r.permitsForAnyone()...)) // also those that a deny overrides
@@ -48,8 +49,8 @@ func (c *Configuration) publicInPrivateZone(r *Route) (h Hazard, permits []strin
 	}
 
 	return Hazard{Code: diag.FindingZonePublic, OnlyIfEdited: true, // an owner may make the zone private
-		Problem: fmt.Sprintf("%s: anyone would get in without a sign-in, although editors.public is false in Zone/%s",
-			r.ruleNames(permits), r.Zone),
+		Problem: fmt.Sprintf("%s: anyone would get in without a sign-in, although editors.public is false in "+
+			"Zone/%s", r.ruleNames(permits), r.Zone),
 		Remedy: "allow groups or users instead, or set editors.public in the Zone"}, permits
 }
 

@@ -6,8 +6,8 @@ import (
 	"strings"
 )
 
-// closeHazards closes the stored rules that admit the wrong callers, and records their hazards. It is the last
-// step of Compile, so that proxies, previews and policy tests all make the same decisions.
+// closeHazards closes the stored rules that admit the wrong callers, and records their hazards. It is the
+// last step of Compile, so that proxies, previews and policy tests all make the same decisions.
 func (c *Configuration) closeHazards() {
 	open := c.openProviders()
 	for _, r := range c.Routes {

@@ -14,6 +14,9 @@ import (
 // personalGoogleDomain is the domain of the addresses that Google gives to anyone who signs up.
 const personalGoogleDomain = "gmail.com"
 
+// unnamedDomain stands for the email domains that no rule names.
+const unnamedDomain = "stranger.invalid"
+
 const outsideWorkspace = "accounts outside Google Workspace"
 
 // openProviders returns the identity providers at which anyone can sign up, or may be able to, by name.
@@ -41,26 +44,52 @@ func (c *Configuration) closeToStrangers(r *Route, open map[string]*IdentityProv
 		}
 
 		// A stranger can also have an address at a free mail service, which a rule may allow as a domain.
-		strangers := []identity.Identity{policy.Stranger("stranger.invalid"), policy.Stranger(personalGoogleDomain)}
 		public := c.exposure(r)
-		exposure := c.Policy.CallerExposure(r.Name, strangers[0], public).
-			Join(c.Policy.CallerExposure(r.Name, strangers[1], public))
-		permits := exposure.Permits()
-		if len(permits) == 0 {
+		anyAddress := c.Policy.CallerExposure(r.Name, policy.Stranger(unnamedDomain), public)
+		freeMail := c.Policy.CallerExposure(r.Name, policy.Stranger(personalGoogleDomain), public)
+		exposure := anyAddress.Join(freeMail)
+		if len(exposure.Permits()) == 0 {
 			return nil
 		}
 
 		// The subject is the issuer, because renaming a provider admits nobody new.
-		h := p.strangerHazard(r.ruleNames(permits))
+		h := p.strangerHazard(r.ruleNames(exposure.Permits()))
+		if len(anyAddress.Permits()) == 0 {
+			h.Problem = fmt.Sprintf("%s: anyone with an address at %s would get in through the identity provider %s",
+				r.ruleNames(exposure.Permits()), personalGoogleDomain, p.Name)
+			h.Remedy = "remove that domain, and list those users in emails"
+		}
 		h.Code, h.Resource, h.Subject, h.exposure = diag.FindingOpenProvider, r.Ref(), p.accountsURL(), exposure
 		found = append(found, h)
 
-		if closing := p.strangerClosing(); closing.Callers != nil {
-			closing.Permits, closing.Strangers = permits, strangers
-			c.Policy.Close(r.Name, closing)
-		}
+		c.closeToAccounts(r, p, unnamedDomain, anyAddress.Permits())
+		c.closeToAccounts(r, p, personalGoogleDomain, freeMail.Permits())
 	}
 	return found
+}
+
+// closeToAccounts closes the permits that admit a stranger with an address at the domain. Unless that is
+// unnamedDomain, the closing applies only to users with such an address.
+func (c *Configuration) closeToAccounts(r *Route, p *IdentityProvider, domain string, permits []string) {
+	if p.isAuth0() {
+		return
+	}
+
+	isGoogle := p.Product() == Google
+	closing := policy.Closing{Permits: permits, Strangers: []identity.Identity{policy.Stranger(domain)},
+		Reason: "accounts of " + p.Name, Code: diag.FindingOpenProvider}
+	if isGoogle {
+		closing.Reason = outsideWorkspace
+	} else if domain != unnamedDomain {
+		closing.Reason = "addresses at " + domain
+	}
+
+	closing.Callers = func(q *policy.Request) bool {
+		who := &q.Principal
+		return !q.Anonymous && who.Provider() == p.Name && (!isGoogle || lacksHostedDomain(who)) &&
+			(domain == unnamedDomain || hasAddressAt(who, domain))
+	}
+	c.Policy.Close(r.Name, closing)
 }
 
 // strangerHazard returns the texts of the hazard for rules that admit any account of the provider. Google and
@@ -70,8 +99,8 @@ func (p *IdentityProvider) strangerHazard(rules string) Hazard {
 	group := fmt.Sprintf("allow a group instead, such as allow: [{groups: [%s/GROUP]}]", p.Name)
 	switch {
 	case p.isAuth0():
-		return Hazard{Remedy: group, Problem: admits + ", and anyone can sign up there unless sign-ups and social " +
-			"connections are disabled in Auth0"}
+		return Hazard{Remedy: group, Problem: admits + ", and anyone can sign up there unless sign-ups and " +
+			"social connections are disabled in Auth0"}
 	case p.Product() == Google:
 		return Hazard{
 			Problem:  admits + ", and anyone can create one unless the Google app's audience is Internal",
@@ -81,25 +110,15 @@ func (p *IdentityProvider) strangerHazard(rules string) Hazard {
 	return Hazard{Problem: admits + ", and anyone can create one", Remedy: group, Closed: true}
 }
 
-// strangerClosing says which of the provider's users a stored rule for any account does not admit. Callers is
-// nil if the rule admits them all.
-func (p *IdentityProvider) strangerClosing() policy.Closing {
-	signedInHere := func(q *policy.Request) bool { return !q.Anonymous && q.Principal.Provider() == p.Name }
-	switch {
-	case p.isAuth0():
-		return policy.Closing{}
-	case p.Product() == Google:
-		return policy.Closing{Reason: outsideWorkspace, Callers: func(q *policy.Request) bool {
-			return signedInHere(q) && lacksHostedDomain(&q.Principal)
-		}}
-	}
-	return policy.Closing{Reason: "unnamed accounts of " + p.Name, Callers: signedInHere}
+// lacksHostedDomain reports whether a Google user signed in without the claim hd, which only Workspace
+// accounts have. Sessions do not store the claim, but without it, a sign-in trusts no address other than
+// Gmail's.
+func lacksHostedDomain(who *identity.Identity) bool {
+	return who.Email == "" || hasAddressAt(who, personalGoogleDomain)
 }
 
-// lacksHostedDomain reports whether a Google user signed in without the claim hd, which only Workspace accounts
-// have. Sessions do not store the claim, but without it, a sign-in trusts no address other than Gmail's.
-func lacksHostedDomain(who *identity.Identity) bool {
-	return who.Email == "" || strings.HasSuffix(strings.ToLower(who.Email), "@"+personalGoogleDomain)
+func hasAddressAt(who *identity.Identity, domain string) bool {
+	return strings.HasSuffix(strings.ToLower(who.Email), "@"+domain)
 }
 
 // isAuth0 reports whether the provider is an Auth0 tenant. A tenant allows sign-ups by default, and the mesh

@@ -86,7 +86,7 @@ func TestAnyAccountIsRefusedOnlyIfChangeWidensAccess(t *testing.T) {
 			permit(all) + cedarPolicy("f", `forbid (principal is Anonymous, action in Action::"write", resource)`), "the Cedar permit p:"},
 		"forbid is deleted":        {open + membersOnly, open, "app: allow[0]:"},
 		"deny is removed":          {auth0 + route(authenticated+"\ndeny: [{paths: [/a/]}]"), auth0 + route(authenticated), "allow[0]"},
-		"free mail domain":         {closed, github + route("allow: [{domains: [gmail.com]}]"), "allow[0]"},
+		"free mail domain":         {closed, github + route("allow: [{domains: [gmail.com]}]"), "an address at gmail.com"},
 		"acceptance is removed":    {github + route(accepted), open, "allow[0]"},
 		"another code is accepted": {closed, github + route(authenticated+"\ntags: {accept: deny_typo}"), "allow[0]"},
 		"provider becomes open":    {okta + route(authenticated), open, "provider corp"},
@@ -154,6 +154,8 @@ func TestStoredRuleForAnyAccountIsClosedOnlyToStrangers(t *testing.T) {
 		"Gmail":                       {google, everyone, "/", gmail, false},
 		"Google without hd":           {google, everyone, "/", withoutHD, false},
 		"accepted Gmail":              {google, everyone + "\ntags: {accept: open_provider}", "/", gmail, true},
+		"free mail domain":            {github, "allow: [{domains: [gmail.com, example.net]}]", "/", gmail, false},
+		"domain beside it":            {github, "allow: [{domains: [gmail.com, example.net]}]", "/", stranger, true},
 		"Auth0":                       {auth0, everyone, "/", stranger, true},
 	} {
 		t.Run(name, func(t *testing.T) {
