@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"maps"
 	"net/url"
+	"reflect"
 	"slices"
 	"strings"
 
@@ -13,10 +14,12 @@ import (
 	"github.com/iapmesh/iapmesh/internal/hostpattern"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/policy"
 )
 
-// outOfBounds returns the parts of a route that its zone does not permit.
-func outOfBounds(e *resource.ZoneEditors, r *resource.Route) (found resource.Violations) {
+// outOfBounds returns the parts of a route that its zone does not permit. In a private zone, a rule for
+// anyone is closed, so a route may keep such a rule of its stored version, which may be nil.
+func outOfBounds(e *resource.ZoneEditors, r, stored *resource.Route) (found resource.Violations) {
 	refuse := func(field, value, what string, permitted []string) {
 		found.Add(field, "Zone/%s does not permit %.100q (permitted %s: %s)", r.Zone, value, what, list(permitted))
 	}
@@ -65,12 +68,20 @@ func outOfBounds(e *resource.ZoneEditors, r *resource.Route) (found resource.Vio
 	}
 
 	for i, rule := range r.Allow {
-		if rule.Anyone && !e.Public {
+		if rule.Anyone && !e.Public && !hasRule(stored, rule) {
 			found.Add(fmt.Sprintf("allow[%d].anyone", i), "Zone/%s does not permit access without sign-in "+
 				"(editors.public is false)", r.Zone)
 		}
 	}
 	return found
+}
+
+// hasRule reports whether a route, which may be nil, has an allow rule that differs at most in its position.
+func hasRule(r *resource.Route, rule policy.Item) bool {
+	return r != nil && slices.ContainsFunc(r.Allow, func(other policy.Item) bool {
+		other.Line = rule.Line
+		return reflect.DeepEqual(other, rule)
+	})
 }
 
 // Findings returns warnings for an owner about a change: routes that it leaves outside their zone's bounds,
@@ -99,10 +110,7 @@ func Findings(before, after *resource.Configuration, nodes []*keyring.Node) (out
 			}
 
 			routes++
-			// A rule for anyone in a private zone is closed, and has its own finding.
-			found := slices.DeleteFunc(outOfBounds(editors, r),
-				func(v resource.Violation) bool { return strings.HasSuffix(v.Field, ".anyone") })
-			if len(found) > 0 {
+			if found := outOfBounds(editors, r, r); len(found) > 0 { // a closed rule has its own finding
 				warn(r.Ref(), "%s. The route stays in force, but editors can only correct or delete it. "+
 					"If it belongs to an Ingress, the Ingress controller will update or delete it", found[0])
 			}

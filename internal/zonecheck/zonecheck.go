@@ -82,7 +82,7 @@ func CheckRoute(c *resource.Configuration, r *resource.Route) error {
 	}
 
 	var errs []error
-	for _, v := range slices.Concat(c.OwnerOnly(r), outOfBounds(editors, r)) {
+	for _, v := range slices.Concat(c.OwnerOnly(r), outOfBounds(editors, r, nil)) {
 		errs = append(errs, fault.New(fault.Denied, "%s", v))
 	}
 	return errors.Join(errs...)
@@ -164,7 +164,7 @@ func (c *change) checkRoute(r *resource.Route) resource.Violations {
 	if found := c.checkEditable(r); len(found) > 0 {
 		return found
 	}
-	if found := outOfBounds(c.Config.DelegatedZones[r.Zone], r); len(found) > 0 {
+	if found := outOfBounds(c.Config.DelegatedZones[r.Zone], r, c.Config.Route(r.Name)); len(found) > 0 {
 		return found
 	}
 	return slices.Concat(c.checkConflicts(r), c.checkNewGroups(r), checkCaching(c.Config, r))

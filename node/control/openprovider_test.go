@@ -113,3 +113,15 @@ func TestEditorsMisspelledDenyIsRefusedWithoutRevealingGroups(t *testing.T) {
 		t.Errorf("error = %v, want no known group in it", err)
 	}
 }
+
+func TestClosedRuleDoesNotKeepEditorFromDenyingUser(t *testing.T) {
+	t.Parallel()
+	const anyone = "allow: [{anyone: true, paths: [/docs/]}]"
+	w := startEditor(t)
+	must.Do(t, errOf2(w.applies(shopRoute("web", anyone))))
+	w.ownerApplies(strings.Replace(shopZone, "public: true", "public: false", 1))
+
+	must.Do(t, errOf2(w.applies(shopRoute("web", anyone+", deny: [{users: [sso/mallory]}]"))))
+	wantCode(t, "widening the closed rule", errOf2(w.applies(shopRoute("web", "allow: [{anyone: true}]"))),
+		diag.ErrorZoneBounds)
+}
