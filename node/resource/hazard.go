@@ -9,6 +9,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/diag/finding"
+	"github.com/iapmesh/iapmesh/internal/text/names"
 	"github.com/iapmesh/iapmesh/policy"
 )
 
@@ -37,8 +38,8 @@ type Hazard struct {
 	exposure policy.Exposure // what the callers whom Problem names would be allowed, if that is known
 }
 
-// exceeds reports whether h lets its callers do more than an earlier version of the same hazard. Removing a deny
-// cannot widen a closed rule.
+// exceeds reports whether h lets its callers do more than an earlier version of the same hazard. Removing a
+// deny cannot widen a closed rule.
 func (h Hazard) exceeds(earlier Hazard) bool {
 	permits, forbids := h.exposure.Beyond(earlier.exposure)
 	return len(permits) > 0 || len(forbids) > 0 && !h.Closed
@@ -171,14 +172,36 @@ var acceptable = map[string][]string{
 
 // Accepts reports whether an owner has accepted a finding code on a resource.
 func (c *Configuration) Accepts(ref Ref, code string) bool {
-	var codes []string
-	switch s := c.docs[ref].Spec.(type) {
+	return slices.Contains(acceptedCodes(c.docs[ref].Spec), code) && slices.Contains(acceptable[ref.Kind], code)
+}
+
+func acceptedCodes(spec Spec) []string {
+	switch s := spec.(type) {
 	case *Route:
-		codes = strings.Fields(strings.ReplaceAll(s.Tags[acceptTag], ",", " "))
+		return strings.Fields(strings.ReplaceAll(s.Tags[acceptTag], ",", " "))
 	case *Policy:
-		codes = s.Accept
+		return s.Accept
 	case *Service:
-		codes = s.Accept
+		return s.Accept
 	}
-	return slices.Contains(codes, code) && slices.Contains(acceptable[ref.Kind], code)
+	return nil
+}
+
+// unknownAcceptances reports the accepted codes that do not exist. A route may use its tag for something
+// else, so only a value that resembles a code counts there.
+func (d Document) unknownAcceptances() (errs []error) {
+	field, known := "accept", acceptable[d.Ref().Kind]
+	_, isRoute := d.Spec.(*Route)
+	if isRoute {
+		field = "tags." + acceptTag
+	}
+
+	for _, code := range acceptedCodes(d.Spec) {
+		resembles := func(other string) bool { return names.Near(code, other) }
+		if !slices.Contains(known, code) && (!isRoute || slices.ContainsFunc(known, resembles)) {
+			errs = append(errs, diag.FieldError(field, ": unknown code %.60q: expected %s", code,
+				strings.Join(known, ", ")))
+		}
+	}
+	return errs
 }

@@ -1,6 +1,7 @@
 package resource_test
 
 import (
+	"fmt"
 	"net/http"
 	"net/netip"
 	"strings"
@@ -93,6 +94,9 @@ func TestAnonymousGatewayLoginIsRefusedAndClosed(t *testing.T) {
 			stored := configurationOf(t, route+rules)
 			if admits(t, stored, "db", identity.Identity{}, "") {
 				t.Errorf("%s, %s: the stored route admits an anonymous caller", scheme, rules)
+			}
+			if terms := fmt.Sprint(stored.Policy.Terms("db")); strings.Contains(terms, "but closed") != (want != "") {
+				t.Errorf("%s, %s: the route's terms are %s, want a closed rule marked as such", scheme, rules, terms)
 			}
 			if !admits(t, stored, "db", identity.Identity{Subject: "corp/ana"}, "") {
 				t.Errorf("%s, %s: the stored route refuses a user who has signed in", scheme, rules)

@@ -84,7 +84,7 @@ func (c *Configuration) ReviewContext(ctx context.Context, ch Change) (finding.L
 		}
 
 		warn := func(code string, texts ...string) { out = append(out, finding.About(code, d.Ref(), texts...)...) }
-		found := d.pemMistakes()
+		found := append(d.pemMistakes(), d.unknownAcceptances()...)
 		if r, ok := d.Spec.(*Route); ok {
 			switch err := r.checkOneServer(); {
 			case err == nil:

@@ -61,6 +61,9 @@ func TestReviewReturnsErrorsOnlyForChangedResources(t *testing.T) {
 		{settings + `console: {hosts: [c.example.com], operators: ["okta/ eng"]}`, `write "okta/eng"`, true},
 		{settings + `console: {hosts: [c.example.com], viewers: [okta/Eng]}`, `did you mean "okta/eng"`, false},
 		{service + `{sub: "repo:a/b"}}]`, "", false},
+		{service + "{sub: a}}]\naccept: [any-branch]", `unknown code "any-branch": expected any_branch`, true},
+		{`tags: {accept: open-provider}`, `tags.accept: unknown code "open-provider"`, true},
+		{`tags: {accept: json}`, "", false},
 		{service + `{sub: “main”}}]`, `tokens[0].claims.sub: value "“main”"`, true},
 		{`tags: {ca: "a\n-----BEGIN EC PRIVATE KEY-----\nSECRET"}`, "ca contains a private key", true},
 	} {
