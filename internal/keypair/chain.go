@@ -52,11 +52,19 @@ func signed(ca, c *x509.Certificate) bool {
 // HasCAs reports whether any other certificate comes with the server's certificate.
 func (c Chain) HasCAs() bool { return len(c.cas) > 0 }
 
-// HasIntermediateFor reports whether the chain contains a CA that signed leaf and is not a root.
-func (c Chain) HasIntermediateFor(leaf *x509.Certificate) bool {
+// hasIntermediateFor reports whether the chain contains a CA that signed leaf and is not a root.
+func (c Chain) hasIntermediateFor(leaf *x509.Certificate) bool {
 	return slices.ContainsFunc(c.cas, func(ca *x509.Certificate) bool {
 		return signed(ca, leaf) && !bytes.Equal(ca.RawSubject, ca.RawIssuer)
 	})
+}
+
+// NeedsChain reports whether a certificate that replaces this chain needs an intermediate CA too. It assumes
+// so if this chain has one, unless the replacement comes straight from the root above it.
+func (c Chain) NeedsChain(replacement *x509.Certificate) bool {
+	sameIssuer := func(ca *x509.Certificate) bool { return bytes.Equal(ca.RawIssuer, replacement.RawIssuer) }
+	return c.hasIntermediateFor(replacement) ||
+		c.hasIntermediateFor(c.leaf) && !slices.ContainsFunc(c.cas, sameIssuer)
 }
 
 // Problem returns the reason why clients may reject the certificate at time now, or "" if there is none.

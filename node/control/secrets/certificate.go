@@ -37,8 +37,8 @@ func (s *Service) checkCertificate(t *txn.Tx, v Value, stored *keyring.Secret) e
 
 	if issuer, dropped := replacement.DropsIntermediate(t.View, s.Member, v.Bytes); dropped {
 		return fault.About(fault.New(fault.Invalid, "secret %s: the new value lacks the certificate of its CA "+
-			"%.200q, which the current value has, so browsers would refuse to connect. Nothing was changed. Store "+
-			"the full chain, such as fullchain.pem. %s", v.Secret, issuer, force), object)
+			"%.200q, although the current value has a chain, so browsers would refuse to connect. "+
+			"Nothing was changed. Store the full chain, such as fullchain.pem. %s", v.Secret, issuer, force), object)
 	}
 	return nil
 }

@@ -57,7 +57,7 @@ func ReviewWrite(before *keyring.Snapshot, v *state.View, o Opener, group, name 
 }
 
 // DropsIntermediate reports whether a new value of the copy has no chain, although the value that it replaces
-// holds the intermediate CA that signed the new certificate. It also returns that CA's name.
+// has an intermediate CA. It also returns the name of the new certificate's CA.
 func (c Copy) DropsIntermediate(v *state.View, o Opener, value []byte) (issuer string, dropped bool) {
 	region, selector := keyring.RegionOfGroup(c.Secret.RecipientGroup)
 	served := ServedBy(v, &keyring.Node{Region: region, RouteSelector: selector})
@@ -71,7 +71,7 @@ func (c Copy) DropsIntermediate(v *state.View, o Opener, value []byte) (issuer s
 		return "", false
 	}
 	previous, err := served[i].Open(v.Keyring, o)
-	return pair.Leaf.Issuer.String(), err == nil && previous.Chain.HasIntermediateFor(pair.Leaf)
+	return pair.Leaf.Issuer.String(), err == nil && previous.Chain.NeedsChain(pair.Leaf)
 }
 
 // lacksChain reports whether a certificate comes without its issuer's. That is no mistake in itself, because
