@@ -97,8 +97,8 @@ func ReadCertificates(file string) (certificates []*x509.Certificate, err error)
 	return certificates, nil
 }
 
-// readChain reads a server's certificate, followed by its CAs. It reports a reversed chain, which later checks
-// would mistake for a certificate without host names.
+// readChain reads a server's certificate, followed by its CAs. It reports a reversed chain, which later
+// checks would mistake for a certificate without host names.
 func readChain(file string) ([]*x509.Certificate, error) {
 	chain, err := ReadCertificates(file)
 	if err != nil {

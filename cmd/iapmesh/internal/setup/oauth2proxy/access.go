@@ -49,7 +49,8 @@ func (c *converter) access(groups []string) *setup.Access {
 	case !anyAddress && len(parents)+len(groups) == 0:
 		return &setup.Access{Domains: domains, Emails: emails}
 	case anyAddress && len(groups) == 0 && c.plan.OpenToAll():
-		c.note("email_domains", "\"*\" is carried over, but anyone can create an account with this provider")
+		c.restricts("email_domains", "\"*\" would admit anyone who creates an account with this provider")
+		return nil
 	}
 
 	// Use a Cedar condition: an allow item cannot combine conditions with AND, and "authenticated" would also

@@ -11,11 +11,11 @@ func TestImportMapsUsernameHeaderAndSendsUnprefixedGroups(t *testing.T) {
 	const explicit = "pass_user_headers = true\n"
 
 	for name, tc := range map[string]struct{ config, want string }{
-		"explicit headers": {oidc + explicit, "ana"},
-		"default headers":  {oidc, ""}, // users without the claim must keep their access
-		"Google":           {explicit, ""},
+		"explicit headers": {anyEmailDomain + oidc + explicit, "ana"},
+		"default headers":  {anyEmailDomain + oidc, ""}, // users without the claim must keep their access
+		"Google":           {"email_domains = [\"example.com\"]\n" + explicit, ""},
 	} {
-		plan, _ := convert(t, rootUpstream+anyEmailDomain+tc.config)
+		plan, _ := convert(t, rootUpstream+tc.config)
 		c := compile(t, plan)
 		route := c.Route("app")
 
