@@ -28,15 +28,19 @@ func (out *checkedSnapshot) reviewRules(s *snapshotfile.Snapshot) error {
 	}
 
 	for _, h := range view.Config.Hazards() {
+		edit := h.Edit()
+		if h.Resource.Kind != "Route" {
+			edit += ", but only once every node is upgraded, and that prevents a rollback"
+		}
 		out.UnsafeRules = append(out.UnsafeRules, unsafeRule{Resource: h.Resource.String(), Code: h.Code,
-			Closed: h.Closes(), Problem: h.Effect(), Edit: h.Edit()})
+			Closed: h.Closes(), Problem: h.Effect(), Edit: edit})
 	}
 	out.Warnings = append(out.Warnings, unnamedServiceWarnings(view.Config)...)
 	return nil
 }
 
-// unnamedServiceWarnings lists the routes that would admit a Service if it had no administrative role. This is
-// no mistake unless the Service calls them, which the configuration does not show.
+// unnamedServiceWarnings lists the routes that would admit a Service if it had no administrative role. This
+// is no mistake unless the Service calls them, which the configuration does not show.
 func unnamedServiceWarnings(config *resource.Configuration) (warnings []string) {
 	for _, service := range config.AdminServices() {
 		if service.HasOnlyAdminTokens() {

@@ -12,7 +12,7 @@ func TestSnapshotCheckListsRoutesThatCloseToAdministrativeService(t *testing.T) 
 	t.Parallel()
 	const mesh = `{kind: Settings, name: mesh, issuer: "https://auth.example.com", sign_in_host: auth.example.com,
   console: {hosts: [console.example.com], command_line: true, viewers: [service/ci]}}
---- {kind: Service, name: plan, groups: [ci]}
+--- {kind: Service, name: plan, groups: [ci], tokens: [{issuer: 'https://ci.example.com', claims: {sub: plan}}]}
 --- {kind: Service, name: backup}
 --- {kind: Route, name: wiki, hosts: [wiki.example.com], answer: {status: 200}, allow: [{authenticated: true}]}
 --- {kind: Route, name: api, hosts: [api.example.com], answer: {status: 200}, allow: [{services: [plan]}]}
