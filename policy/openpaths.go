@@ -122,7 +122,7 @@ func (c *openPathCheck) run(permit *rule, wanted func(wider *rule, once bool) bo
 
 		outsiders, wider := v.losses(forbid)
 		return &Slip{Owner: Owner{Route: c.route}, Once: once,
-			Text: text + v.effect(outsiders) + c.advice(cmp.Or(wider, first), forbid.tree)}
+			Text: advised(text+v.effect(outsiders), c.advice(cmp.Or(wider, first), forbid.tree)).Text}
 	}
 	return nil
 }
