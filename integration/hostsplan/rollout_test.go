@@ -243,7 +243,7 @@ func TestRolloutWithoutLeaderRejoinsNodeOnce(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 	edited := func() *planInput {
-		w := newPlanInput("a control", "p proxy")
+		w := newPlanInput("a control aggregator", "p proxy")
 		w.move("p")
 		return w
 	}

@@ -92,7 +92,8 @@ func (c *company) routeYAML(provider, path, rule string) string {
 		c.t.Cleanup(c.application.Close)
 	}
 
-	return fmt.Sprintf("kind: Route\nname: %[1]s-%[2]s\nhosts: [%[3]s]\npath: /%[1]s/%[2]s\n"+
+	// The simulated providers have only the company's accounts, like an Auth0 tenant without sign-ups.
+	return fmt.Sprintf("kind: Route\ntags: {accept: open_provider}\nname: %[1]s-%[2]s\nhosts: [%[3]s]\npath: /%[1]s/%[2]s\n"+
 		"identity_providers: [%[1]s]\nupstreams: [{url: %[4]s}]\nallow: [{%[5]s}]\n",
 		provider, path, nodetest.EchoHost, c.application.URL, rule)
 }

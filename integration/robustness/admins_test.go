@@ -29,8 +29,20 @@ func shopZone(bounds string) string {
 
 // delegate has the owner change the zone's bounds. It does not wait for the rollout.
 func (c *cluster) delegate(args []string) error {
-	_, err := call(c, iapmeshv1.ConfigServiceClient.Apply, &iapmeshv1.ApplyRequest{
-		Resources: []*iapmeshv1.Resource{{Kind: "Zone", Name: "shop", Spec: []byte(shopZone(args[0]))}}})
+	zone := &iapmeshv1.Resource{Kind: "Zone", Name: "shop", Spec: []byte(shopZone(args[0]))}
+	return applyOverOthers(zone, func(req *iapmeshv1.ApplyRequest) (*iapmeshv1.ApplyResponse, error) {
+		return call(c, iapmeshv1.ConfigServiceClient.Apply, req)
+	})
+}
+
+// applyOverOthers applies a resource, and confirms the change if it reverts another writer, such as a restore.
+func applyOverOthers(r *iapmeshv1.Resource, send func(*iapmeshv1.ApplyRequest) (*iapmeshv1.ApplyResponse, error)) error {
+	req := &iapmeshv1.ApplyRequest{Resources: []*iapmeshv1.Resource{r}}
+	_, err := send(req)
+	if fault.CodeOf(err) == diag.ErrorRevertRefused {
+		req.Confirm = fault.InfoOf(err).Objects
+		_, err = send(req)
+	}
 	return err
 }
 
@@ -49,8 +61,10 @@ func (c *cluster) editRoute(args []string) error {
 	route := fmt.Appendf(nil, `{"kind": "Route", "name": "shop.web", "zone": "shop", "hosts": ["shop.localhost"],
   "path": "/step-%d", "identity_providers": ["dev"], "allow": [{"authenticated": true}],
   "upstreams": [{"region": "c1", "url": "http://127.0.0.1:1"}]}`, c.model.now)
-	_, err = profile.Unary(c.t.Context(), client, iapmeshv1.ConfigServiceClient.Apply, &iapmeshv1.ApplyRequest{
-		Resources: []*iapmeshv1.Resource{{Kind: "Route", Name: "shop.web", Spec: route}}})
+	err = applyOverOthers(&iapmeshv1.Resource{Kind: "Route", Name: "shop.web", Spec: route},
+		func(req *iapmeshv1.ApplyRequest) (*iapmeshv1.ApplyResponse, error) {
+			return profile.Unary(c.t.Context(), client, iapmeshv1.ConfigServiceClient.Apply, req)
+		})
 
 	got := "ok"
 	switch {

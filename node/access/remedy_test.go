@@ -5,6 +5,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/iapmesh/iapmesh/internal/diag"
+	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/target"
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
@@ -29,8 +31,19 @@ func applyWarnings(t *testing.T, before, after string, known ...identity.Identit
 	old, config := compileMesh(t, before), compileMesh(t, after)
 	warnings, err := config.ReviewChange(resource.Change{Docs: config.Documents(), Before: old, Known: known,
 		Changed: func(ref resource.Ref) bool { return old.Document(ref).Hash != config.Document(ref).Hash }})
-	must.Do(t, err)
-	return warnings
+	return append(warnings, voidRefusals(t, err)...)
+}
+
+// voidRefusals returns the texts of a review's refusals, which must all be about conditions without effect.
+func voidRefusals(t *testing.T, err error) (texts []string) {
+	t.Helper()
+	for _, refusal := range fault.List(err) {
+		if fault.CodeOf(refusal) != diag.FindingConditionVoid {
+			t.Fatal(refusal)
+		}
+		texts = append(texts, refusal.Error())
+	}
+	return texts
 }
 
 // expectDecisions checks that each request gets the decision expect. Requests are written as "USER METHOD
@@ -198,6 +211,9 @@ func TestShadowedPathRuleWithoutMFAWarnsOnlyWhenRulesChange(t *testing.T) {
 		}
 	}
 
+	if got := applyWarnings(t, searchMesh, webApp(open)); !strings.Contains(got[0], ". Narrow allow[0], or add a forbid") {
+		t.Errorf("warnings = %q, want a sentence that advises narrowing the wider rule", got)
+	}
 	if said := warningsOf(t, webApp(open)); said != "" {
 		t.Errorf("validate gives the warnings %q, want none", said)
 	}

@@ -149,6 +149,5 @@ func warningsOf(t *testing.T, yaml string) string {
 	t.Helper()
 	config := compileMesh(t, yaml)
 	warnings, err := config.Review(config.Documents(), func(resource.Ref) bool { return true }, nil)
-	must.Do(t, err)
-	return strings.Join(warnings, "\n")
+	return strings.Join(append(warnings, voidRefusals(t, err)...), "\n")
 }

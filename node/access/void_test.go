@@ -16,7 +16,7 @@ import (
 func voidWarnings(config *resource.Configuration) (texts []string) {
 	for _, h := range config.Hazards() {
 		if h.Code == diag.FindingConditionVoid {
-			texts = append(texts, h.Problem+". N"+strings.TrimPrefix(h.Remedy, "n"))
+			texts = append(texts, h.Warning())
 		}
 	}
 	for _, w := range config.RuleWarnings() { // the conditions that may have no effect
@@ -32,7 +32,8 @@ func TestIneffectiveConditionWarningHasWorkingRemedy(t *testing.T) {
 	const eng = "groups: [okta/eng]"
 	for _, tc := range []struct{ protocol, wide, narrow, want string }{
 		{"web", eng, eng + ", paths: [/admin/], mfa: 15m", `allow[1]: mfa has no effect, because the wider rule allow[0] ` +
-			`allows GET /admin for a user in okta/eng without it. Narrow allow[0], or add a forbid, which overrides every allow: ` +
+			`allows GET /admin for a user in okta/eng without it. If it is intended, an owner can add tags: {accept: condition_void} ` +
+			`to the Route. To correct this, narrow allow[0], or add a forbid, which overrides every allow: ` +
 			`{kind: Policy, name: app-require-`},
 		{"web", eng, eng + ", methods: write, acr: phr, devices: laptops", "acr and devices have no effect"},
 		{"web", "authenticated: true", "emails: [a@example.com, b@example.com], hours: office", "hours has no effect"},
@@ -123,7 +124,7 @@ func TestIneffectiveConditionWarningsUpdateOnRecompile(t *testing.T) {
 		must.Do(t, err)
 		warnings, err := config.ReviewChange(resource.Change{Docs: docs, Before: before,
 			Changed: func(resource.Ref) bool { return false }})
-		must.Do(t, err)
+		warnings = append(warnings, voidRefusals(t, err)...)
 
 		void := func(text string) bool { return strings.Contains(text, "the wider rule all allows") }
 		if slices.ContainsFunc(warnings, void) != step.want {
