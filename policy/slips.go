@@ -80,8 +80,17 @@ func (s *Set) Values(owners []Owner) map[Owner]map[string]bool {
 	return out
 }
 
-// Excludes reports whether a Cedar text keeps out the callers or requests that have a value: in a forbid, or as an
-// exception to a permit. s may be nil.
+// ForbidsIn returns the IDs of the forbids in a Cedar text.
+func (s *Set) ForbidsIn(text string) (ids []string) {
+	owner := Owner{Policy: text}
+	for _, r := range s.forbids([]Owner{owner})[owner] {
+		ids = append(ids, string(r.id))
+	}
+	return ids
+}
+
+// Excludes reports whether a Cedar text keeps out the callers or requests that have a value: in a forbid, or
+// as an exception to a permit. s may be nil.
 func (s *Set) Excludes(text, value string) bool {
 	if s == nil {
 		return false

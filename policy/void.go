@@ -108,8 +108,8 @@ func (c *voidCheck) route(name string) (out []Slip) {
 	return out
 }
 
-// requestClauses returns the rule's clauses that read the request. They stay the same if only the rule's callers
-// change.
+// requestClauses returns the rule's clauses that read the request. They stay the same if only the rule's
+// callers change.
 func (r *rule) requestClauses() (texts []string) {
 	for _, c := range r.tree.Conditions {
 		if clauseNeeds(c)&needContext != 0 {

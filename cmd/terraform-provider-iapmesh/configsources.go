@@ -43,8 +43,8 @@ func (in *configInput) emptiedArguments(
 	return without(before, in.sources)
 }
 
-// checkEmptied fails the plan if it deletes resources because files is set but has no documents. It only warns
-// if files was removed or documents is empty, which takes an explicit edit.
+// checkEmptied fails the plan if it deletes resources because files is set but has no documents. It only
+// warns if files was removed or documents is empty, which takes an explicit edit.
 func (c configChange) checkEmptied(deleted []resource.Ref, diags *diag.Diagnostics) {
 	if len(deleted) == 0 {
 		return

@@ -16,9 +16,9 @@ import (
 )
 
 // When Terraform deletes a whole application, it may delete a forbid or a stricter route before the public
-// route that they restrict. The leader refuses that order, because the path would be public in between. So the
-// protecting resource outlives the public route: it stays in the mesh as a leftover until the route is gone.
-// See docs/decisions/0124-reverts-are-found-in-the-history.md.
+// route that they restrict. The leader refuses that order, because the path would be public in between. So
+// the protecting resource outlives the public route: it stays in the mesh as a leftover until the route is
+// gone. See docs/decisions/0124-reverts-are-found-in-the-history.md.
 
 // showExposure handles a planned deletion that would make a protected path public. If the run is expected to
 // delete the public routes too, it returns their names. Otherwise it warns that the leader will refuse the

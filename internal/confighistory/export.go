@@ -22,8 +22,8 @@ func NewExportID() string {
 }
 
 // IdentifyExport assigns an export ID to the resources that have a "# base:" line but were exported without
-// an ID. Otherwise the leader would treat them as the caller's handwritten file, and would not detect when that
-// file later reverts them. The request must have no other bases yet, and its Exports must not be nil.
+// an ID. Otherwise the leader would treat them as the caller's handwritten file, and would not detect when
+// that file later reverts them. The request must have no other bases yet, and its Exports must not be nil.
 func IdentifyExport(req *iapmeshv1.ApplyRequest) {
 	id := NoExportID + NewExportID()
 	for ref := range req.Base {

@@ -18,15 +18,15 @@ import (
 )
 
 // applyConfirmed applies a request with the confirmations that its dry run asks for.
-func (f *fixture) applyConfirmed(by string, req *iapmeshv1.ApplyRequest) *control.Applied {
-	f.t.Helper()
-	applied, err := f.Apply(f.t.Context(), by, req)
+func (w *fixture) applyConfirmed(by string, req *iapmeshv1.ApplyRequest) *control.Applied {
+	w.t.Helper()
+	applied, err := w.Apply(w.t.Context(), by, req)
 	if confirm.IsMissing(err) {
 		req = proto.CloneOf(req)
 		req.Confirm = fault.InfoOf(err).Objects
-		applied, err = f.Apply(f.t.Context(), by, req)
+		applied, err = w.Apply(w.t.Context(), by, req)
 	}
-	must.Do(f.t, err)
+	must.Do(w.t, err)
 	return applied
 }
 

@@ -8,9 +8,9 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// hiddenGroups returns the groups of known users, for the review of a writer who may not see users. The review
-// then refuses a misspelled group in a deny rule, as it does for owners. It returns nil if the request denies no
-// group, or if the users cannot be read.
+// hiddenGroups returns the groups of known users, for the review of a writer who may not see users. The
+// review then refuses a misspelled group in a deny rule, as it does for owners. It returns nil if the request
+// denies no group, or if the users cannot be read.
 func (c *Controller) hiddenGroups(ctx context.Context, r request) []string {
 	if len(r.known) > 0 || c.KnownUsers == nil || !deniesGroups(r.set) {
 		return nil

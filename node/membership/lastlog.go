@@ -235,7 +235,7 @@ func (l *lastLog) closeAt(
 	if err != nil {
 		return nil, err
 	}
-	defer conn.Close()
+	defer func() { _ = conn.Close() }()
 	return enroll.CloseLog(ctx, conn, l.id.NodeID, l.id.NodeKey(), cmp.Or(l.end, &iapmeshv1.AuditLogEnd{}))
 }
 

@@ -11,10 +11,10 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/spelling"
 )
 
-const typoRemedy = "write the value as requests have it, because the rule lets them in"
+const typoRemedy = "write the value exactly as requests have it"
 
-// evidentSlips finds the values in denies and forbids whose form shows that they are mistakes, such as a * in a
-// path that is compared literally.
+// evidentSlips finds the values in denies and forbids whose form shows that they are mistakes, such as a * in
+// a path that is compared literally.
 func (c *Configuration) evidentSlips() (found []Hazard) {
 	for _, s := range c.slips(context.Background(), nil) {
 		if s.Evident {
@@ -26,8 +26,8 @@ func (c *Configuration) evidentSlips() (found []Hazard) {
 	return found
 }
 
-// DeniesNames reports whether a deny or a Cedar policy may name a user, group, address or domain. If none does,
-// [Configuration.DenyTypos] needs no users.
+// DeniesNames reports whether a deny or a Cedar policy may name a user, group, address or domain. If none
+// does, [Configuration.DenyTypos] needs no users.
 func (c *Configuration) DeniesNames() bool {
 	for _, d := range c.docs {
 		if len(deniableMentions(d.Spec)) > 0 {
@@ -37,9 +37,9 @@ func (c *Configuration) DeniesNames() bool {
 	return false
 }
 
-// DenyTypos finds the denied names that none of the known users has, and that are evidently misspelled. Unlike
-// other hazards, they depend on who has signed in. They suggest no names, because status has more readers than
-// the list of users.
+// DenyTypos finds the denied names that none of the known users has, and that are evidently misspelled.
+// Unlike other hazards, they depend on who has signed in. They suggest no names, because status has more
+// readers than the list of users.
 func (c *Configuration) DenyTypos(known []identity.Identity) (found []Hazard) {
 	docs := c.Documents()
 	check := typoCheck{config: c, users: c.namesOfUsers(known, docs), discreet: true}
@@ -91,7 +91,7 @@ func (t typoCheck) hazard(d Document, m mention) (Hazard, bool) {
 		why = m.Name.String() + ": no known user has it, but some have a similar name"
 	}
 	return Hazard{Code: diag.FindingDenyTypo, Resource: d.Ref(), Subject: m.Text, Problem: m.field + ": " + why,
-		Remedy: "write the name as those users have it, because the rule lets them in"}, true
+		Remedy: "write the name exactly as users have it, or the rule does not deny them"}, true
 }
 
 // denies reports whether a Route's deny rules, or a Policy, keep callers with this name out. c may be nil.

@@ -20,8 +20,8 @@ type denyTypos struct {
 	found []resource.Hazard
 }
 
-// in returns the typos in a configuration. Comparing reads every user, so sign-ins cause at most one comparison
-// in each compareEach. If the users cannot be read, the last result stays.
+// in returns the typos in a configuration. Comparing reads every user, so sign-ins cause at most one
+// comparison in each compareEach. If the users cannot be read, the last result stays.
 func (d *denyTypos) in(
 	c *resource.Configuration, now time.Time, users func(context.Context) ([]identity.Identity, error),
 ) []resource.Hazard {

@@ -1,9 +1,9 @@
 // Package confirm describes the findings that stop a change until its request confirms them.
 //
 // A confirmation is an object in ApplyRequest.confirm: "revision/1.42" for a revert, and otherwise the object
-// that the finding is about, such as "route/shop-admin". It names what is at stake, so a script cannot confirm
-// everything in advance. The leader decides which findings need a confirmation. Clients only show them, each
-// with its own flag, checkbox or argument. See docs/decisions/0124.
+// that the finding is about, such as "route/shop-admin". It names what is at stake, so a script cannot
+// confirm everything in advance. The leader decides which findings need a confirmation. Clients only show
+// them, each with its own flag, checkbox or argument. See docs/decisions/0124.
 package confirm
 
 import (

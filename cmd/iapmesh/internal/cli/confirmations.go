@@ -38,8 +38,8 @@ func (a *AllowPublic) Confirmations() (values []string) {
 	return values
 }
 
-// RefuseUnconfirmed returns an error if a dry run has findings that the request must confirm. The error's hint
-// has the flags that confirm them.
+// RefuseUnconfirmed returns an error if a dry run has findings that the request must confirm. The error's
+// hint has the flags that confirm them.
 func RefuseUnconfirmed(findings finding.List) error {
 	missing := confirm.Missing(findings)
 	values, kind, hint := confirm.Values(missing), fault.Invalid, "Nothing was applied."
@@ -60,7 +60,8 @@ func RefuseUnconfirmed(findings finding.List) error {
 }
 
 // ExplainUnconfirmed replaces the leader's refusal of a request that lacks confirmations with the error of
-// [RefuseUnconfirmed]. It repeats the request as a dry run, because an error has room for only a few findings.
+// [RefuseUnconfirmed]. It repeats the request as a dry run, because an error has room for only a few
+// findings.
 func ExplainUnconfirmed(ctx context.Context, c *Context, req *iapmeshv1.ApplyRequest, refusal error) error {
 	req = proto.CloneOf(req)
 	req.DryRun = true

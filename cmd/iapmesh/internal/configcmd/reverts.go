@@ -65,8 +65,8 @@ func getWithWriters(
 	return resp, err
 }
 
-// pinVersions makes the request fail if one of its resources changes after inForce was read. With --prune, that
-// applies to every resource. A base from the files takes precedence.
+// pinVersions makes the request fail if one of its resources changes after inForce was read. With --prune,
+// that applies to every resource. A base from the files takes precedence.
 func (a *applyRun) pinVersions(inForce *iapmeshv1.GetResourcesResponse) {
 	refs, resources := slices.Clone(a.req.Delete), a.req.Resources
 	if a.prune {

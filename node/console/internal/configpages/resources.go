@@ -132,8 +132,8 @@ func exportLines(base []byte, id string) string {
 	return resource.BasePrefix + hex.EncodeToString(base) + "\n" + resource.ExportPrefix + id + "\n"
 }
 
-// downloadProposal sends a preview's YAML file as a download. The preview's apply button sends the same export
-// ID, so the file is still current after the change has been applied in the console.
+// downloadProposal sends a preview's YAML file as a download. The preview's apply button sends the same
+// export ID, so the file is still current after the change has been applied in the console.
 func (h *handlers) downloadProposal(r *web.Request) {
 	if err := r.ReadForm(); err != nil {
 		r.Fail(err)

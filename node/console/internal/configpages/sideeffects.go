@@ -50,7 +50,8 @@ func findingCell(r *web.Request, f *iapmeshv1.Finding) ui.Cell {
 // confirmation is a checkbox that adds Value to ApplyRequest.confirm.
 type confirmation struct{ Value, Label string }
 
-// refusalsOf returns the findings for which the leader refuses a change, and the checkboxes that confirm them.
+// refusalsOf returns the findings for which the leader refuses a change, and the checkboxes that confirm
+// them.
 func refusalsOf(r *web.Request, dryRun *iapmeshv1.ApplyResponse) (refusals []ui.Cell, boxes []confirmation) {
 	missing := confirm.Missing(dryRun.Findings)
 	for _, f := range missing {
@@ -62,7 +63,8 @@ func refusalsOf(r *web.Request, dryRun *iapmeshv1.ApplyResponse) (refusals []ui.
 		boxes = append(boxes, confirmation{diag.Revision.Ref(revision), "Revert revision " + revision})
 	}
 	for _, route := range diag.Route.Names(values) {
-		boxes = append(boxes, confirmation{diag.Route.Ref(route), "Make protected paths of route " + route + " public"})
+		boxes = append(boxes, confirmation{diag.Route.Ref(route),
+			"Make protected paths of route " + route + " public"})
 	}
 	return refusals, boxes
 }
