@@ -61,3 +61,35 @@ func TestChainNeedsValidMemberThatSignedCertificate(t *testing.T) {
 		}
 	}
 }
+
+func TestReplacementNeedsChainUnlessRootSignedIt(t *testing.T) {
+	t.Parallel()
+	const day = certtest.Day
+	root := certtest.New("Root", day, day)
+	intermediate := func(name string) certtest.Certificate {
+		return root.Issue(&x509.Certificate{Subject: pkix.Name{CommonName: name}, NotAfter: time.Now().Add(day),
+			IsCA: true, BasicConstraintsValid: true})
+	}
+	server := func(ca certtest.Certificate) certtest.Certificate {
+		return ca.Issue(&x509.Certificate{DNSNames: []string{"a.test"}, NotAfter: time.Now().Add(day)})
+	}
+
+	first, second := intermediate("Issuing 1"), intermediate("Issuing 2")
+	withChain, fromRoot := server(first).WithKey()+first.PEM, server(root).WithKey()+root.PEM
+	for name, tc := range map[string]struct {
+		stored string
+		issuer certtest.Certificate
+		want   bool
+	}{
+		"same intermediate":      {withChain, first, true},
+		"new intermediate":       {withChain, second, true},
+		"root":                   {withChain, root, false},
+		"no intermediate before": {fromRoot, second, false},
+	} {
+		stored := must.Get(keypair.Parse("secret apps", []byte(tc.stored)))
+
+		if got := stored.Chain.NeedsChain(server(tc.issuer).TLS().Leaf); got != tc.want {
+			t.Errorf("%s: NeedsChain = %v, want %v", name, got, tc.want)
+		}
+	}
+}
