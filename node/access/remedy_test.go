@@ -136,7 +136,7 @@ func TestSuggestedForbidPolicyDeniesOutsiders(t *testing.T) {
 		"everyone reads": {webApp("{authenticated: true, methods: read}, " + adminMFARule), anyUser, allowed, denied},
 		"guessed overlap": {webApp(domainRule + "{groups: [okta/audit], paths: [/docs/]}"),
 			"No action is needed if allow[1] is only meant to admit additional people", "audit GET /docs/", "interns GET /docs/"},
-		"every wider rule": {webApp(domainRule + "{groups: [okta/admins]}, " + adminMFARule), "Narrow allow[0], allow[1], or", allowed, denied},
+		"every wider rule": {webApp(domainRule + "{groups: [okta/admins]}, " + adminMFARule), "narrow allow[0], allow[1], or", allowed, denied},
 		"every address": {webApp("{emails: [admins@example.com, interns@example.com, ops@example.com]}, {emails: [admins@example.com], paths: [/admin/], mfa: 15m}"),
 			"interns@example.com (allow[0]), a user with the address ops@example.com (allow[0])", allowed, denied},
 		"deliberate rule without MFA": {webApp(everyoneRule + adminMFARule + "{groups: [okta/admins, okta/ops], paths: [/admin/]}"),
