@@ -292,10 +292,11 @@ func chartCreatesOneMesh(k *harness.KubeCluster) {
 		mkdir account && cp ca.crt account && kubectl create token mesh-create >account/token
 		kubectl get configmap mesh -o json >config.json
 		jq -r .metadata.namespace config.json >account/namespace; jq -r '.data["node.yaml"]' config.json >node.yaml
-		kubectl get jobs -o json | jq -r '.items[0].spec.template.spec.containers[0].args[]' >args`)
+		kubectl get jobs -o json | jq '.items[0].spec.template.spec.containers[0]' >container.json
+		jq -r '.args[]' container.json >args; jq -r '.env[] | "\(.name)=\(.value | @sh)"' container.json >env`)
 
 	job := func(disk string) string {
-		return "mkdir -p " + disk + "; KUBERNETES_SERVICE_HOST=" + harness.KubeAddress +
+		return "mkdir -p " + disk + "; set -a; . ./env; set +a; KUBERNETES_SERVICE_HOST=" + harness.KubeAddress +
 			" KUBERNETES_SERVICE_PORT=6443 " +
 			"iapmesh $(cat args) --config=node.yaml --service-account-dir=account --data-dir=" + disk +
 			"/node"
