@@ -1,14 +1,24 @@
 package integration_test
 
 import (
+	"context"
+	"errors"
+	"io/fs"
 	"net/http"
+	"os"
+	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"time"
 
+	"google.golang.org/grpc"
+
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/internal/testkit/scenario"
 	"github.com/iapmesh/iapmesh/node"
 	"github.com/iapmesh/iapmesh/node/nodetest"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 // addProxyBeside adds a proxy to a control node's region, so that the proxy follows that control node.
@@ -56,6 +66,66 @@ func TestRevocationReachesNodesPartitionedOnlyFromLeader(t *testing.T) {
 		r.EventuallyRefuses(ana)
 		r.Serves(bob, http.StatusOK)
 	}
+}
+
+// thirdRegion returns the region that is neither a nor b.
+func thirdRegion(mesh *nodetest.Mesh, a, b *nodetest.Region) *nodetest.Region {
+	regions := []*nodetest.Region{mesh.In("eu"), mesh.In("us"), mesh.In("ap")}
+	return slices.DeleteFunc(regions, func(r *nodetest.Region) bool { return r == a || r == b })[0]
+}
+
+func TestControlNodeBehindCutLinkPassesRevocationsOn(t *testing.T) {
+	t.Parallel()
+	mesh := startWithStableLeader(t)
+	leader, voter := mesh.Leader(), mesh.Follower()
+	proxy := addProxyBeside(mesh, voter)
+	ana, bob := proxy.SignIn("ana@example.com"), proxy.SignIn("bob@example.com")
+	scenario.AwaitEmptyOutbox(mesh, proxy)
+
+	cutBothWays(mesh, proxy, leader, thirdRegion(mesh, leader, voter))
+	healOut, healIn := mesh.CutLink(leader.Name, voter.Name), mesh.CutLink(voter.Name, leader.Name)
+	mesh.RevokeWithoutWaiting(ana)
+
+	proxy.EventuallyRefuses(ana)
+	proxy.Serves(bob, http.StatusOK)
+
+	// Once the link heals, the voter deletes its copy, and the proxy follows the voter's engine again.
+	healOut()
+	healIn()
+	mesh.Eventually("the voter has deleted its copy of the state", func() bool {
+		_, err := os.Stat(filepath.Join(voter.DataDir(), "catch-up"))
+		return errors.Is(err, fs.ErrNotExist)
+	})
+	mesh.RevokeWithoutWaiting(bob)
+	proxy.EventuallyRefuses(bob)
+}
+
+func TestRevocationFetchedBehindCutLinkSurvivesRestartAndRecovery(t *testing.T) {
+	t.Parallel()
+	mesh := startWithStableLeader(t)
+	leader, voter := mesh.Leader(), mesh.Follower()
+	ana, bob := voter.SignIn("ana@example.com"), voter.SignIn("bob@example.com")
+
+	cutBothWays(mesh, leader, voter)
+	must.Do(t, mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
+		_, err := iapmeshv1.NewRevocationServiceClient(conn).Revoke(ctx, &iapmeshv1.RevokeRequest{
+			Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_USER, Value: ana.Subject, Block: true}, o...)
+		return err
+	}))
+	voter.EventuallyRefuses(ana)
+
+	voter.Stop()
+	leader.Stop()
+	thirdRegion(mesh, leader, voter).Stop()
+	voter.Start()
+	voter.EventuallyServes(bob)
+	voter.Serves(ana, http.StatusUnauthorized)
+
+	voter.Stop()
+	must.Get(voter.Recover())
+	voter.Start()
+	mesh.Confirm()
+	requireSignInBlocked(t, mesh, voter, "ana@example.com")
 }
 
 // The proxy's view stays fresh, but only the leader can recheck a sign-in. The proxy must therefore renew

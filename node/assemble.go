@@ -122,7 +122,7 @@ func openCore(ctx context.Context, self *local, views *viewSource, all *parts) (
 // openRoles creates the roles that node.yaml lists, and adds their parts to all.
 func openRoles(ctx context.Context, c core, all *parts) (r roles, err error) {
 	if c.config.HasRole(keyring.RoleControl) {
-		r.control, err = newControlRole(controlDeps{local: c.local, views: c.views, network: c.network,
+		r.control, err = newControlRole(ctx, controlDeps{local: c.local, views: c.views, network: c.network,
 			engine: c.engine, leader: c.leader, auditLog: c.auditLog, auditAccess: c.auditAccess, devices: c.devices})
 		if err != nil {
 			return r, err

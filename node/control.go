@@ -22,6 +22,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/internal/admin/auditaccess"
 	"github.com/iapmesh/iapmesh/node/internal/checks/doctor"
+	"github.com/iapmesh/iapmesh/node/internal/fleet/catchup"
 	"github.com/iapmesh/iapmesh/node/internal/fleet/connections"
 	"github.com/iapmesh/iapmesh/node/internal/leader/activity"
 	"github.com/iapmesh/iapmesh/node/internal/leader/devicecrl"
@@ -67,12 +68,13 @@ type controlRole struct {
 	requests            *grants.Service
 	webhooks            *webhook.Sender
 	meshServer          *control.MeshServer
+	catchUp             *catchup.Copy
 	doctor              *doctor.Mesh
 	connections         *connections.Mesh
 	consoleCertificates *proxy.Certificates // nil without listen.console
 }
 
-func newControlRole(deps controlDeps) (*controlRole, error) {
+func newControlRole(ctx context.Context, deps controlDeps) (*controlRole, error) {
 	c := &controlRole{controlDeps: deps}
 	refresher := login.NewRefresher(c.member, c.logger, c.env.Now)
 	c.controller = c.newController(refresher)
@@ -83,7 +85,9 @@ func newControlRole(deps controlDeps) (*controlRole, error) {
 	}
 	c.addLostCommitRecovery()
 	c.addLeaderLog()
-	c.addTask(stageBackground, "revocations from other control nodes", c.catchUpOnRevocations)
+	if err := c.openCatchUp(ctx); err != nil {
+		return nil, err
+	}
 
 	return c, c.addServices(providerEvents)
 }

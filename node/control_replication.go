@@ -1,23 +1,17 @@
 package node
 
 import (
-	"cmp"
 	"context"
-	"os"
-	"path/filepath"
 	"slices"
 	"strings"
 	"time"
 
-	"golang.org/x/sync/errgroup"
-
-	"github.com/iapmesh/iapmesh/cluster/replica"
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/followsource"
-	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/provision"
+	"github.com/iapmesh/iapmesh/node/internal/fleet/catchup"
 	"github.com/iapmesh/iapmesh/node/internal/fleet/report"
 	"github.com/iapmesh/iapmesh/node/membership"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -26,14 +20,7 @@ import (
 // followerScope returns the filter for the keys that a node may replicate, and a version that changes with
 // the filter. It excludes other recipient groups and their secrets, keys that are wrapped for other nodes,
 // and records that only the leader reads.
-func (s *viewSource) followerScope(
-	ctx context.Context, node string, at store.Revision,
-) (version string, admit func(key string) bool, err error) {
-	v, err := s.WaitRevision(ctx, at)
-	if err != nil {
-		return "", nil, err
-	}
-
+func followerScope(v *state.View, node string) (version string, admit func(key string) bool) {
 	names := v.Keyring.GroupsOf(node)
 	control := slices.Contains(names, keyring.GroupControl)
 	version = strings.Join(names, "\n")
@@ -70,7 +57,7 @@ func (s *viewSource) followerScope(
 			return i > 0 && slices.Contains(names, secret[:i])
 		}
 		return true
-	}, nil
+	}
 }
 
 // mayFollow returns an error if a node must not replicate the state: it is not trusted, it has expired and
@@ -88,8 +75,9 @@ func (s *viewSource) mayFollow(node string) error {
 }
 
 // mayBeFollowed returns an error if this node's followers should switch to another control node. They would
-// miss revocations while this node's disk is hung or the leader cannot reach this node. The leader is exempt,
-// because it has every commit and may be the only control node.
+// miss revocations while this node's disk is hung, or while the leader cannot reach this node and no other
+// control node supplies them. The leader is exempt, because it has every commit and may be the only control
+// node.
 //
 // Followers must also disconnect and search for the restored mesh once a restore has replaced this node's
 // history.
@@ -99,7 +87,11 @@ func (c *controlRole) mayBeFollowed() error {
 		return fault.New(fault.Unavailable, "follow another control node: %s", st.Reason)
 	}
 
-	if err := cmp.Or(c.disks.trouble(), c.checkReplication()); err != nil && !c.leads() {
+	err := c.disks.trouble()
+	if err == nil && !c.catchUp.Ahead() {
+		err = c.checkReplication()
+	}
+	if err != nil && !c.leads() {
 		return fault.New(fault.Unavailable, "follow another control node: %w", err)
 	}
 	return c.engine.rewinds.holdsFollowers()
@@ -123,24 +115,17 @@ func (c *controlRole) checkReplication() error {
 	return nil
 }
 
-// catchUpDir holds a temporary copy of the state while a control node receives no commits from its engine.
-//
-// The control node takes only revocations from this copy, because the copy lacks records that a leader needs.
-const catchUpDir = "catch-up"
-
-// catchUpOnRevocations keeps a control node from admitting revoked users and administrators while it is cut
-// off from the leader or from etcd. Raft replicates only from the leader, so the node fetches the state from
-// any control node that has it, as a proxy would.
-func (c *controlRole) catchUpOnRevocations(ctx context.Context) error {
-	dir := filepath.Join(c.config.DataDir, catchUpDir)
-	_ = os.RemoveAll(dir) // clean up after a crash; if this fails, the copy is reused
-
-	for c.leader.sources.Find(ctx, c.views.Revision, c.missesCommits) {
-		if err := c.followUntilCurrent(ctx, dir); err != nil {
-			c.quiet.Warn("cannot fetch revocations from another control node", "error", err)
-		}
-		_ = os.RemoveAll(dir)
+// openCatchUp opens the copy of the state that this node uses while it is cut off from the leader or etcd.
+func (c *controlRole) openCatchUp(ctx context.Context) (err error) {
+	c.catchUp, err = catchup.Open(ctx, catchup.Config{
+		DataDir: c.config.DataDir, Identity: c.id, Engine: c.engine.store, Views: c.views.Source,
+		Sources: c.leader.sources, MissesCommits: c.missesCommits, Logger: c.quiet, Now: c.env.Now,
+	})
+	if err != nil {
+		return err
 	}
+
+	c.addTask(stageBackground, "revocations from other control nodes", c.views.afterFirstView(c.catchUp.Run))
 	return nil
 }
 
@@ -150,26 +135,35 @@ func (c *controlRole) missesCommits() bool {
 	return c.views.Load() != nil && !c.leads() && (!known || age >= followsource.StaleAfter)
 }
 
-func (c *controlRole) followUntilCurrent(ctx context.Context, dir string) error {
-	copied, err := replica.Open(replica.Config{
-		Dir: dir, Seal: c.id.Sealer, MeshID: c.id.MeshID, Dial: c.leader.sources.Dial,
-		Logger: c.quiet, Now: c.env.Now,
-	})
+// streamedAge returns an upper bound on the age of the state that this node's followers receive.
+func (c *controlRole) streamedAge() (time.Duration, bool) {
+	age, known := c.views.freshness.Age()
+	if copied, ok := c.catchUp.Age(); ok && (!known || copied < age) {
+		return copied, true
+	}
+	return age, known
+}
+
+// streamedScope returns a follower's scope at a revision of the engine or of the catch-up copy.
+func (c *controlRole) streamedScope(
+	ctx context.Context, node string, at store.Revision,
+) (version string, admit func(key string) bool, err error) {
+	v, relayed, err := c.catchUp.WaitRevision(ctx, at)
 	if err != nil {
-		return err
+		return "", nil, err
 	}
 
-	ctx, stop := context.WithCancel(ctx)
-	tasks, ctx := errgroup.WithContext(ctx)
-	tasks.Go(func() error { return copied.Run(ctx) })
-	tasks.Go(func() error { return c.leader.sources.Run(ctx, copied.Revision) })
-	tasks.Go(func() error { return state.NewSource(copied, c.quiet, c.views.AdoptRevocations).Run(ctx) })
-
-	for range wait.Ticks(ctx, time.Second) {
-		if !c.missesCommits() {
-			break
-		}
+	version, admit = followerScope(v, node)
+	// A copy from release 0.8 lacks the writes that have another recipient. With a different version, the
+	// follower receives the full state again once it follows an engine.
+	if relayed {
+		version += "\nrelayed"
 	}
-	stop()
-	return tasks.Wait()
+	return version, admit, nil
+}
+
+// isControl reports whether a node has the control role.
+func (s *viewSource) isControl(node string) bool {
+	v := s.Load()
+	return v != nil && v.Keyring.Nodes[node] != nil && v.Keyring.Nodes[node].HasRole(keyring.RoleControl)
 }

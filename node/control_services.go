@@ -30,9 +30,9 @@ import (
 // addServices creates the gRPC services that only control nodes have.
 func (c *controlRole) addServices(providerEvents *http.ServeMux) error {
 	replication, err := replica.NewServer(replica.ServerConfig{
-		Reader: c.engine.store, MeshID: c.id.MeshID, Scope: c.views.followerScope, Own: state.NodePath,
-		Trim: state.ForFollowers, Recipient: followers.Recipient, Routine: followers.Routine,
-		Age: c.views.freshness.Age, Leader: c.engine.store.Leader, Logger: c.logger,
+		Reader: c.catchUp, MeshID: c.id.MeshID, Scope: c.streamedScope, Own: state.NodePath,
+		Trim: state.ForFollowers, Recipient: followers.Recipient, Relays: c.views.isControl,
+		Routine: followers.Routine, Age: c.streamedAge, Leader: c.engine.store.Leader, Logger: c.logger,
 		Recheck: func(node string) error { return cmp.Or(c.views.mayFollow(node), c.mayBeFollowed()) },
 		OnPing:  c.network.dials.Heard,
 	})

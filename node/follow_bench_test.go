@@ -84,7 +84,15 @@ func BenchmarkCommitToFollowers(b *testing.B) {
 	commit(entries...)
 
 	views := &viewSource{Source: state.NewSource(m, slog.New(slog.DiscardHandler))}
-	server, err := replica.NewServer(replica.ServerConfig{Reader: m, MeshID: "m-1", Scope: views.followerScope,
+	scopeOf := func(ctx context.Context, node string, at store.Revision) (string, func(string) bool, error) {
+		v, err := views.WaitRevision(ctx, at)
+		if err != nil {
+			return "", nil, err
+		}
+		version, admit := followerScope(v, node)
+		return version, admit, nil
+	}
+	server, err := replica.NewServer(replica.ServerConfig{Reader: m, MeshID: "m-1", Scope: scopeOf,
 		Recheck: views.mayFollow, Trim: state.ForFollowers})
 	if err != nil {
 		b.Fatal(err)
@@ -94,7 +102,7 @@ func BenchmarkCommitToFollowers(b *testing.B) {
 	b.Cleanup(running.Wait)
 	running.Go(func() { _ = views.Run(b.Context()) })
 	for _, id := range ids {
-		scope, _, err := views.followerScope(b.Context(), id, at)
+		scope, _, err := scopeOf(b.Context(), id, at)
 		if err != nil {
 			b.Fatal(err)
 		}

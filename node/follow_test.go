@@ -53,10 +53,7 @@ func TestFollowerReplicatesOnlyKeysInItsScope(t *testing.T) {
 				key != state.SecretPath("assert/eu-west/_", "kid") && !strings.HasPrefix(key, state.PrefixWrap)
 		},
 	} {
-		_, admit, err := views.followerScope(t.Context(), node, store.Revision{Epoch: 1, Index: 7})
-		if err != nil {
-			t.Fatal(err)
-		}
+		_, admit := followerScope(views.Load(), node)
 		for key := range member {
 			if admit(key) != want(key) {
 				t.Errorf("follower %s receives key %s = %v, want the opposite", node, key, admit(key))
@@ -78,10 +75,9 @@ func TestFormerNodesAreReplicatedToAggregatorsButNotProxies(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		version, admit, err := views.followerScope(t.Context(), n.ID, change.Revision)
-		if err != nil || admit(state.FormerPath("n-2")) != want || admit(state.PrefixAuditLoss+"1") != want {
-			t.Errorf("role %s: want former nodes and audit losses replicated = %t and no error; got a different scope or error %v",
-				role, want, err)
+		version, admit := followerScope(views.Load(), n.ID)
+		if admit(state.FormerPath("n-2")) != want || admit(state.PrefixAuditLoss+"1") != want {
+			t.Errorf("role %s: want former nodes and audit losses replicated = %t, got another scope", role, want)
 		}
 		versions[version] = true
 	}

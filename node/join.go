@@ -15,6 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/identity"
+	"github.com/iapmesh/iapmesh/node/internal/fleet/catchup"
 	"github.com/iapmesh/iapmesh/node/internal/fleet/report"
 	"github.com/iapmesh/iapmesh/node/membership"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -165,7 +166,7 @@ func (n *Node) prepareLostRejoin(req *enroll.Request, last *keyring.Snapshot) er
 // replaceIdentity completes a pending rejoin, if any. Signed denials and the saved clock are kept, because
 // they belong to the mesh and the machine rather than to the identity.
 func replaceIdentity(dataDir string) error {
-	return identity.Replace(dataDir, append(membership.Files(), replicaDir, sessionsDir)...)
+	return identity.Replace(dataDir, append(membership.Files(), replicaDir, catchup.Dir, sessionsDir)...)
 }
 
 // Leave removes the stopped node described by c from its mesh. Unless acceptLoss is true, it fails while the

@@ -41,10 +41,10 @@ func (cfg *ServerConfig) prepare(c store.Change) *preparedCommit {
 
 // filter returns the entries of the commit that the given follower receives, and whether they are all
 // routine.
-func (p *preparedCommit) filter(node string, admit func(string) bool) (_ *iapmeshv1.Change, routine bool) {
+func (p *preparedCommit) filter(to *outgoing, admit func(string) bool) (_ *iapmeshv1.Change, routine bool) {
 	change, routine := &iapmeshv1.Change{Revision: p.revision}, true
 	for i, e := range p.entries {
-		if e.recipient != "" && e.recipient != node || !admit(e.message.Key) {
+		if e.recipient != "" && e.recipient != to.node && !to.relays || !admit(e.message.Key) {
 			continue
 		}
 

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"io"
+	"iter"
 	"log/slog"
 	"slices"
 	"sync"
@@ -19,9 +20,15 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
+// Origin is the part of [store.Reader] that a Server uses.
+type Origin interface {
+	List(ctx context.Context, prefix string) ([]store.Entry, store.Revision, error)
+	Watch(ctx context.Context, after store.Revision) iter.Seq2[store.Change, error]
+}
+
 // ServerConfig configures a Server. Reader, MeshID and Scope are required.
 type ServerConfig struct {
-	Reader store.Reader
+	Reader Origin
 	MeshID string
 	// Scope returns admit, a function that reports whether a node may receive a key. Scope must decide from a
 	// state that is no older than the given revision, and wait for such a state if necessary. version
@@ -35,6 +42,9 @@ type ServerConfig struct {
 	// Recipient, if not nil, returns the only follower that needs a write, or "" if all followers do. The other
 	// followers keep their previous value for the key. Deletions and resets always go to all followers.
 	Recipient func(key string, value []byte) (node string)
+	// Relays, if not nil, reports whether a follower may pass the state on, and therefore receives the writes
+	// for every Recipient.
+	Relays func(node string) bool
 	// Routine, if not nil, reports whether a write or deletion may reach followers about a second late. A
 	// server with many followers delays a commit if every entry that the follower receives from it is routine.
 	Routine func(store.Entry) bool
@@ -101,6 +111,7 @@ type followStream = grpc.BidiStreamingServer[iapmeshv1.FollowRequest, iapmeshv1.
 type outgoing struct {
 	*Server
 	node   string
+	relays bool // see ServerConfig.Relays
 	stream followStream
 	ctx    context.Context
 	stop   context.CancelCauseFunc
@@ -130,6 +141,7 @@ func (s *Server) Follow(
 	defer stop(nil)
 	o := &outgoing{Server: s, node: node, stream: stream, ctx: ctx, stop: stop,
 		sender: &sender{ctx: ctx, stream: stream, turns: s.turns, lastPong: time.Now()}}
+	o.relays = s.cfg.Relays != nil && s.cfg.Relays(node)
 	s.enter(o)
 	defer s.leave(o)
 
@@ -208,7 +220,7 @@ func (o *outgoing) streamScope(
 			if !o.shouldLinger(c, denied, held) {
 				return after, scope, denied
 			}
-			change, _ := o.commits.get(&o.cfg, c).filter(o.node, held)
+			change, _ := o.commits.get(&o.cfg, c).filter(o, held)
 			if err := o.sender.sendChange(change); err != nil {
 				return after, scope, err
 			}
@@ -257,7 +269,7 @@ func (o *outgoing) deliver(c store.Change, scope string, admit func(string) bool
 		return o.sendState(c, scope, admit)
 	}
 
-	change, routine := o.commits.get(&o.cfg, c).filter(o.node, admit)
+	change, routine := o.commits.get(&o.cfg, c).filter(o, admit)
 	if routine && o.paced.Load() {
 		return o.sender.hold(change)
 	}

@@ -1,6 +1,7 @@
 package bootstrap
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"maps"
@@ -8,8 +9,10 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/control"
 	"github.com/iapmesh/iapmesh/node/control/restore"
 	"github.com/iapmesh/iapmesh/node/identity"
+	"github.com/iapmesh/iapmesh/node/internal/fleet/catchup"
 	"github.com/iapmesh/iapmesh/node/internal/fleet/denialfile"
 	"github.com/iapmesh/iapmesh/node/state"
 )
@@ -67,4 +70,21 @@ func (h *heldDenials) add(committed *keyring.Snapshot, signed *keyring.SignedDen
 			h.denials = append(h.denials, d)
 		}
 	}
+}
+
+// readFetchedDenials returns the committed revocations that the survivor's engine lacks, but that the
+// survivor fetched from another control node while it was cut off from the leader.
+func readFetchedDenials(
+	ctx context.Context, c *RecoverConfig, id *identity.Identity, r *restore.Rebootstrap,
+) ([]keyring.Denial, error) {
+	entries, at, err := catchup.Read(ctx, c.DataDir, id, c.Logger)
+	if err != nil || !r.Revision.Before(at) {
+		return nil, err
+	}
+
+	denials := control.FindForgotten(entries, r.Entries).Denials
+	for i := range denials {
+		denials[i].Source = "node/" + id.NodeID
+	}
+	return denials, nil
 }

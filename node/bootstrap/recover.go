@@ -75,10 +75,10 @@ const (
 )
 
 // Recover rebuilds a mesh that has lost its quorum from one surviving control node, which must be stopped.
-// That node becomes the only voter in a later epoch, with all the state that it knew to be committed and the
-// signed denials that it holds. The other control nodes are removed. Sign-ins and joins are blocked until an
-// administrator confirms the result. The old engine's data is kept next to the new engine. Recover returns
-// Conflict if the node is running.
+// That node becomes the only voter in a later epoch, with all the state that it knew to be committed, the
+// signed denials that it holds, and the revocations that it fetched while it was cut off. The other control
+// nodes are removed. Sign-ins and joins are blocked until an administrator confirms the result. The old
+// engine's data is kept next to the new engine. Recover returns Conflict if the node is running.
 func Recover(ctx context.Context, c RecoverConfig) (*Recovered, error) {
 	fallback.Logger(&c.Logger)
 	fallback.Clock(&c.Now)
@@ -131,7 +131,11 @@ func Recover(ctx context.Context, c RecoverConfig) (*Recovered, error) {
 	if err != nil {
 		return nil, err
 	}
-	r.Reported = slices.Concat(r.Reported, held.denials)
+	fetched, err := readFetchedDenials(ctx, &c, id, r)
+	if err != nil {
+		return nil, err
+	}
+	r.Reported = slices.Concat(r.Reported, held.denials, fetched)
 
 	if r.Statement, r.Signature, err = signRecovery(&c, id, entries, at); err != nil {
 		return nil, err
