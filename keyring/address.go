@@ -20,10 +20,11 @@ const (
 )
 
 // BlockedAddress is a verified e-mail address of a blocked user. Other accounts with the same address are
-// also refused, so the block still applies if the user gets a new ID (docs/decisions/0067).
+// also refused at every identity provider, so a new ID does not bypass the block (docs/decisions/0067).
 type BlockedAddress struct {
 	Email string `json:"email"`
-	// If AllProviders is false, the address is blocked only at the blocked account's identity provider.
+	// AllProviders is true in every new block. If it is false, release 0.8 blocks the address only at the
+	// blocked account's identity provider. It does not affect whom this release refuses.
 	AllProviders bool `json:"all_providers,omitempty"`
 	// Spared lists the other accounts that were already known to have this address, which are exempt from the
 	// block. Without the exemption, a user could lock out a colleague by adopting the colleague's address.
@@ -48,32 +49,21 @@ func (a BlockedAddress) Validate() error {
 	return validText("email", a.Email, maxAddress)
 }
 
-// Matches reports whether this address blocks the given user. The account argument is the blocked account
-// that the address belongs to.
-func (a BlockedAddress) Matches(account string, who *identity.Identity) bool {
-	return a.Email == strings.ToLower(who.Email) && a.appliesTo(account, who.Subject) &&
-		!slices.Contains(a.Spared, who.Subject)
+// Matches reports whether this address blocks the given user.
+func (a BlockedAddress) Matches(who *identity.Identity) bool {
+	return a.Email == strings.ToLower(who.Email) && !slices.Contains(a.Spared, who.Subject)
 }
 
-// appliesTo reports whether this address, which belongs to the blocked account, is also blocked at the other
-// account's identity provider.
-func (a BlockedAddress) appliesTo(account, other string) bool {
-	return a.AllProviders ||
-		identity.Identity{Subject: account}.Provider() == identity.Identity{Subject: other}.Provider()
-}
-
-// includes reports whether a has the same e-mail address as b and applies to at least the same identity
-// providers.
+// includes reports whether a has the same e-mail address as b, and whether release 0.8 applies it to at
+// least the same identity providers.
 func (a BlockedAddress) includes(b BlockedAddress) bool {
 	return a.Email == b.Email && (a.AllProviders || !b.AllProviders)
 }
 
-// covers reports whether address a blocks every user that address b blocks. Both addresses must belong to the
-// block on the given account.
-func (a BlockedAddress) covers(account string, b BlockedAddress) bool {
-	return a.includes(b) && !slices.ContainsFunc(a.Spared, func(other string) bool {
-		return b.appliesTo(account, other) && !slices.Contains(b.Spared, other)
-	})
+// covers reports whether address a blocks every user that address b blocks.
+func (a BlockedAddress) covers(b BlockedAddress) bool {
+	return a.includes(b) &&
+		!slices.ContainsFunc(a.Spared, func(other string) bool { return !slices.Contains(b.Spared, other) })
 }
 
 // BlockedAddresses is the set of e-mail addresses in one block. The zero value is the empty set; use With to
@@ -107,11 +97,11 @@ func (as BlockedAddresses) With(account string, more ...BlockedAddress) BlockedA
 	for _, a := range more {
 		a.Email = strings.ToLower(a.Email)
 		a.Spared = slices.Compact(slices.Sorted(slices.Values(a.Spared)))
-		covered := slices.ContainsFunc(list, func(have BlockedAddress) bool { return have.covers(account, a) })
+		covered := slices.ContainsFunc(list, func(have BlockedAddress) bool { return have.covers(a) })
 		if covered || a.Validate() != nil {
 			continue
 		}
-		list = slices.DeleteFunc(list, func(have BlockedAddress) bool { return a.covers(account, have) })
+		list = slices.DeleteFunc(list, func(have BlockedAddress) bool { return a.covers(have) })
 		if len(list) < MaxBlockedAddresses {
 			list = append(list, a)
 		}
@@ -143,7 +133,7 @@ func (as BlockedAddresses) Include(others ...BlockedAddress) bool {
 // Refuses reports whether the revocation matches the user, either by account or by verified e-mail address.
 func (r *Revocation) Refuses(who *identity.Identity) bool {
 	return r.Kind == RevokeSubject && (r.Value == who.Subject || slices.ContainsFunc(r.Addresses.List(),
-		func(a BlockedAddress) bool { return a.Matches(r.Value, who) }))
+		func(a BlockedAddress) bool { return a.Matches(who) }))
 }
 
 // blockedAddresses returns the block's e-mail addresses, or none if the block has been lifted.

@@ -22,27 +22,29 @@ func snapshotWith(r keyring.Revocation) *keyring.Snapshot {
 		Revocations: map[keyring.RevocationKind]map[string]*keyring.Revocation{keyring.RevokeSubject: {r.Value: &r}}})
 }
 
-func TestEmailBlockMatchesVerifiedAddressAtOneOrAllProviders(t *testing.T) {
+func TestEmailBlockMatchesVerifiedAddressAtAllProviders(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
-		who              identity.Identity
-		here, everywhere bool // refused by a block at one provider; by a block at all providers
+		who  identity.Identity
+		want bool
 	}{
-		"the account":        {identity.Identity{Subject: blockedAccount}, true, true},
-		"a new id":           {identity.Identity{Subject: "corp/7", Email: blockedEmail}, true, true},
-		"other letter case":  {identity.Identity{Subject: "corp/7", Email: "ANA@example.com"}, true, true},
-		"another provider":   {identity.Identity{Subject: "corp2/7", Email: blockedEmail}, false, true},
-		"a spared colleague": {identity.Identity{Subject: "corp/bob", Email: blockedEmail}, false, false},
-		"not verified":       {identity.Identity{Subject: "corp/7", UnverifiedEmail: blockedEmail}, false, false},
-		"another address":    {identity.Identity{Subject: "corp/7", Email: "x" + blockedEmail}, false, false},
+		"the account":        {identity.Identity{Subject: blockedAccount}, true},
+		"a new id":           {identity.Identity{Subject: "corp/7", Email: blockedEmail}, true},
+		"other letter case":  {identity.Identity{Subject: "corp/7", Email: "ANA@example.com"}, true},
+		"another provider":   {identity.Identity{Subject: "corp2/7", Email: blockedEmail}, true},
+		"a spared colleague": {identity.Identity{Subject: "corp/bob", Email: blockedEmail}, false},
+		"spared elsewhere":   {identity.Identity{Subject: "corp2/bob", Email: blockedEmail}, false},
+		"not verified":       {identity.Identity{Subject: "corp/7", UnverifiedEmail: blockedEmail}, false},
+		"another address":    {identity.Identity{Subject: "corp/7", Email: "x" + blockedEmail}, false},
 	} {
-		for all, want := range map[bool]bool{false: tc.here, true: tc.everywhere} {
+		for _, all := range []bool{false, true} { // release 0.8 stored both
 			s := snapshotWith(blockWith(
-				keyring.BlockedAddress{Email: "Ana@Example.com", AllProviders: all, Spared: []string{"corp/bob"}}))
+				keyring.BlockedAddress{Email: "Ana@Example.com", AllProviders: all,
+					Spared: []string{"corp/bob", "corp2/bob"}}))
 			signIn, session := s.BlockOf(&tc.who), s.RevocationOf(&tc.who, "id", revision.Revision{Epoch: 9})
-			if (signIn != nil) != want || (session != nil) != want {
+			if (signIn != nil) != tc.want || (session != nil) != tc.want {
 				t.Errorf("%s (all providers = %t): BlockOf = %v, RevocationOf = %v; want refused = %t",
-					name, all, signIn, session, want)
+					name, all, signIn, session, tc.want)
 			}
 		}
 	}

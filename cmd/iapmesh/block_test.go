@@ -25,12 +25,12 @@ func TestBlockAppliesToOtherAccountsWithSameEmail(t *testing.T) {
 
 	line.expectOutput(2, "require --block", "", "revoke", "user", "dev/1", "--all-providers")
 	line.expectOutput(1, "its email address is not", "", "revoke", "user", "dev/1", "--block", "--all-providers")
-	line.expectOutput(0, "bob@example.com at dev. Other known accounts with this address are exempt: "+colleague.Subject,
-		"", "revoke", "user", "dev/mallory", "--block", "--email", bob, "--wait")
+	line.expectOutput(0, "at all providers. Other known accounts with this address are exempt: "+
+		colleague.Subject, "", "revoke", "user", "dev/mallory", "--block", "--email", bob, "--wait")
 	eu.Serves(colleague, http.StatusOK)
 
 	line.expectOutput(0, "ana@example.com at all providers", "", "revoke", "user", "other/earlier", "--block", "--email", ana,
-		"--all-providers", "--force", "--wait")
+		"--force", "--wait")
 	line.expectOutput(0, "the block on other/earlier also applies", "", "get", "revocations")
 	line.expectOutput(0, "has blocked", "", "access", ana, "--group", "dev/engineering")
 	if got := eu.TrySignIn(ana).Header.Get("X-Iapmesh-Response"); got != "blocked" {
@@ -75,7 +75,7 @@ func TestSignedBlockEndsSessionsAndStreamsOfEmail(t *testing.T) {
 	stream := edge.Events(session)
 
 	mesh.Cut(edge.Name)
-	line.expectOutput(4, "ana@example.com at dev", "", "revoke", "user", "dev/earlier", "--block", "--email", ana,
+	line.expectOutput(4, "ana@example.com at all", "", "revoke", "user", "dev/earlier", "--block", "--email", ana,
 		"--address", edge.API())
 	edge.Serves(session, http.StatusUnauthorized)
 	mesh.Eventually("the user's event stream has ended", func() bool {

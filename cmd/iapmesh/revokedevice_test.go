@@ -281,3 +281,14 @@ func deviceOutages() []outage {
 			}},
 	}
 }
+
+func TestDeviceBlockCanBeRepeatedUnderFutureAuthority(t *testing.T) {
+	t.Parallel()
+	tier.Long(t)
+
+	line := addLaptops(newCommandLine(t, nodetest.StartWithDevices(t, "eu-west")))
+	line.expectOutput(1, "there is no DeviceAuthority", "", "revoke", "device", "managed/c02", "--block")
+
+	line.expectOutput(0, "blocked device", "", "revoke", "device", "laptops/c02", "--block")
+	line.expectOutput(0, "blocked device managed/c02", "", "revoke", "device", "managed/c02", "--block")
+}

@@ -13,6 +13,15 @@ import (
 // Lookup finds the known accounts that have an ID or email address, and returns their identities.
 type Lookup func(user string) []identity.Identity
 
+// OrLastSignIn returns addresses, or if there are none, an entry that stands for the address of the account's
+// last sign-in. Without that entry, a leader of release 0.8 would block the address at one provider only.
+func OrLastSignIn(addresses []*iapmeshv1.BlockedAddress) []*iapmeshv1.BlockedAddress {
+	if len(addresses) > 0 {
+		return addresses
+	}
+	return []*iapmeshv1.BlockedAddress{{AllProviders: true}}
+}
+
 // For returns the addresses to block: the requested addresses and the account's own. Each address exempts the
 // other accounts that are known to use it, so that a user cannot lock out a colleague by claiming their
 // address.
@@ -34,9 +43,8 @@ func For(account string, requested []*iapmeshv1.BlockedAddress, lookup Lookup) [
 		}
 		delete(others, account)
 
-		addresses = append(addresses, &iapmeshv1.BlockedAddress{Email: email,
-			Spared:       slices.Sorted(maps.Keys(others)),
-			AllProviders: slices.ContainsFunc(requested, (*iapmeshv1.BlockedAddress).GetAllProviders)})
+		addresses = append(addresses, &iapmeshv1.BlockedAddress{Email: email, AllProviders: true,
+			Spared: slices.Sorted(maps.Keys(others))})
 	}
 	return addresses
 }

@@ -27,6 +27,7 @@ const (
 	FindingAnyBranch       = "any_branch"       // a job of any branch or pull request could change the mesh
 	FindingConditionVoid   = "condition_void"   // a rule's condition restricts nobody
 	FindingDenyTypo        = "deny_typo"        // a value in a deny or forbid is evidently misspelled
+	FindingBlockLost       = "block_lost"       // a rename would shed a block
 	FindingSettingsMissing = "settings_missing" // a route allows a Service, but the mesh has no Settings
 	FindingZonePublic      = "zone_public"      // an editor's route is public or cacheable in a private zone
 	FindingMCPAllPaths     = "mcp_all_paths"    // an MCP route was stored when tool rules opened every path

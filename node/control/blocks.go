@@ -14,7 +14,6 @@ import (
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
-	"github.com/iapmesh/iapmesh/node/internal/config/userids"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -48,7 +47,7 @@ func blockWarnings(
 			other, id, _ := strings.Cut(subject, "/")
 			same := revoked[p.Name+"/"+id]
 			held := same != nil && (same.Block || !r.Block && same.NeedsReauthentication(now)) ||
-				r.Block && userids.HoldsEverywhere(r)
+				r.Block && r.Addresses != ""
 			inForce := r.Block || r.NeedsReauthentication(now) && !r.Lifted()
 			if inForce && !held && other != identity.ServiceProvider && mayShareUsers(p, v.Config.Providers[other]) {
 				open[other] = append(open[other], subject)
@@ -68,7 +67,8 @@ func blockWarnings(
 }
 
 // renameWarnings warns if a change deletes a DeviceAuthority or Service that has blocks, and creates another
-// of the same kind. Blocks refer to the old name, so they do not apply after a rename.
+// of the same kind. Blocks refer to the old name, so they do not apply after a rename. An evident rename is
+// refused instead; see userids.Checker.LostBlocks.
 func renameWarnings(v *state.View, changes []*iapmeshv1.ResourceChange) (out finding.List) {
 	for _, old := range changes {
 		kind, command := keyring.RevokeDevice, "device %s/ID"
@@ -87,7 +87,7 @@ func renameWarnings(v *state.View, changes []*iapmeshv1.ResourceChange) (out fin
 			func(ch *iapmeshv1.ResourceChange) bool { return ch.Kind == old.Kind && ch.Action == "create" })
 		var blocked []string
 		for value, r := range v.Keyring.Revocations[kind] {
-			if r.Block && matches(value) {
+			if r.Block && matches(value) && (at < 0 || !blockedAs(v, r, changes[at].Name)) {
 				blocked = append(blocked, value)
 			}
 		}
@@ -104,6 +104,18 @@ func renameWarnings(v *state.View, changes []*iapmeshv1.ResourceChange) (out fin
 			diag.Resource(old.Kind).Refs(changes[at].Name, old.Name)...))
 	}
 	return out
+}
+
+// blockedAs reports whether the block of a device or service has been repeated under a new name.
+func blockedAs(v *state.View, r *keyring.Revocation, name string) bool {
+	value := identity.ServiceProvider + "/" + name
+	if r.Kind == keyring.RevokeDevice {
+		_, id, _ := strings.Cut(r.Value, "/")
+		value = name + "/" + id
+	}
+
+	same := v.Keyring.Revocations[r.Kind][value]
+	return same != nil && same.Block
 }
 
 // mayShareUsers reports whether two providers could have the same users. It returns false only if they are

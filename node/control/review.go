@@ -22,7 +22,12 @@ func (c *Controller) review(
 	if err != nil {
 		return nil, err
 	}
-	out.findings = slices.Concat(out.findings, blockWarnings(v, out.config, out.changes, now),
+	lostBlocks, err := c.ids.LostBlocks(ctx, v, out.config)
+	if err != nil {
+		return nil, err
+	}
+
+	out.findings = slices.Concat(out.findings, lostBlocks, blockWarnings(v, out.config, out.changes, now),
 		renameWarnings(v, out.changes), c.ids.OfChange(ctx, v, out.config, now),
 		regionWarnings(v, out.config, out.changes),
 		entranceWarnings(v, out.config), loopWarnings(v, out.config, out.changes),

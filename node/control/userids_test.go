@@ -160,7 +160,7 @@ func TestRecreatedProviderWarnsAboutUserIDs(t *testing.T) {
 
 	w.clock.advance(time.Minute)
 	must.Do(t, errOf2(w.Delete(t.Context(), "admin/ana", resource.Ref{Kind: "IdentityProvider", Name: "corp"})))
-	w.wantIDWarnings("without the provider", "--all-providers")
+	w.wantIDWarnings("without the provider", "match only by email address: corp/ana")
 
 	if said := w.applies(samlNamed("corp", ", subject_attribute: uid")); !strings.Contains(said, "subject_attribute") {
 		t.Errorf("warnings after recreating the provider = %q, want one about subject_attribute", said)
@@ -205,7 +205,7 @@ func TestBlockingUserStoresTheirEmailAddresses(t *testing.T) {
 		known = append(known, identity.Identity{Subject: fmt.Sprint("corp/", i), Email: "nobody@example.com"})
 	}
 	w.setKnownUsers(known...)
-	want(w.blocks("corp/mallory"), "[{bob@example.com false [corp/bob]}]")
+	want(w.blocks("corp/mallory"), "[{bob@example.com true [corp/bob]}]")
 	want(w.blocks("corp/eve"), "[]")
 	want(w.blocks("corp/1"), "[]")
 

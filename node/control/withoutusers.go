@@ -16,13 +16,13 @@ func hideBlockedUsers(ctx context.Context, findings finding.List) finding.List {
 	}
 
 	var out finding.List
-	hidden := false
+	hidden := map[string]bool{}
 	for _, f := range findings {
 		switch {
-		case f.Code != diag.FindingBlockBypass:
+		case f.Code != diag.FindingBlockBypass && f.Code != diag.FindingBlockLost:
 			out = append(out, f)
-		case !hidden:
-			hidden = true
+		case !hidden[f.Code]:
+			hidden[f.Code] = true
 			out = append(out, finding.New(f.Code, "a block, revocation or deny rule may not apply to its user "+
 				"under a new name or ID. To see the accounts, preview this change as a caller who can list users"))
 		}

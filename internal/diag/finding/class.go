@@ -71,6 +71,7 @@ var classifications = map[string]Classification{
 	diag.FindingAnyBranch:       {Refused, "anyone who can push a branch or open a pull request could change the mesh"},
 	diag.FindingConditionVoid:   {Refused, "the mesh has proved that users get in without meeting the condition"},
 	diag.FindingDenyTypo:        {Refused, "the users or requests that the rule is meant to deny get in"},
+	diag.FindingBlockLost:       {Refused, "a blocked user, service or device would get in under the new name"},
 	diag.FindingSettingsMissing: {Refused, "every call of the Service would fail"},
 	diag.FindingLiteralSecret:   {Refused, "the configuration and its history are not encrypted"},
 	diag.FindingPrivateKey:      {Harmless, "only owners can read the key, and each read is audited"},

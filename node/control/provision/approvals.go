@@ -20,7 +20,7 @@ func approvedBy(v *state.View, r *keyring.Revocation, now time.Time) (ids []stri
 	isUser := func(p *iapmeshv1.AccessPerson) bool {
 		who := &identity.Identity{Subject: p.GetSubject(), Email: p.GetEmail()}
 		return who.Subject == r.Value || r.Block && slices.ContainsFunc(r.Addresses.List(),
-			func(a keyring.BlockedAddress) bool { return a.Matches(r.Value, who) })
+			func(a keyring.BlockedAddress) bool { return a.Matches(who) })
 	}
 
 	for _, request := range state.ApprovedBy(v.AccessRequests(), now, isUser) {

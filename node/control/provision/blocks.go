@@ -100,7 +100,6 @@ func (s *Service) withAddresses(
 func wantedAddresses(
 	req *iapmeshv1.RevokeRequest, known []identity.Identity, earlier *keyring.Revocation,
 ) (wanted []keyring.BlockedAddress) {
-	everywhere := slices.ContainsFunc(req.Addresses, (*iapmeshv1.BlockedAddress).GetAllProviders)
 	add := func(email string, spared []string) {
 		email = strings.ToLower(email)
 		i := slices.IndexFunc(wanted, func(a keyring.BlockedAddress) bool { return a.Email == email })
@@ -108,7 +107,7 @@ func wantedAddresses(
 		case i >= 0:
 			wanted[i].Spared = slices.Concat(wanted[i].Spared, spared)
 		case email != "":
-			wanted = append(wanted, keyring.BlockedAddress{Email: email, AllProviders: everywhere, Spared: spared})
+			wanted = append(wanted, keyring.BlockedAddress{Email: email, AllProviders: true, Spared: spared})
 		}
 	}
 

@@ -41,11 +41,23 @@ func checkDeviceAuthority(v *state.View, req *iapmeshv1.RevokeRequest) error {
 		return err
 	}
 	authority, _, _ := strings.Cut(value, "/")
-	if v.Config.DeviceAuthorities[authority] == nil {
+	if v.Config.DeviceAuthorities[authority] == nil && !repeatsDeviceBlock(v, req.Block, value) {
 		return fault.New(fault.NotFound, "revoke device %s: there is no DeviceAuthority %q%s", req.Value, authority,
 			names.Suggest(authority, slices.Sorted(maps.Keys(v.Config.DeviceAuthorities))))
 	}
 	return nil
+}
+
+// repeatsDeviceBlock reports whether a device is to be blocked, and already is under some authority's name.
+// Such a block must be possible before its authority exists, because a rename requires it.
+func repeatsDeviceBlock(v *state.View, block bool, device string) bool {
+	_, id, _ := strings.Cut(device, "/")
+	for value, r := range v.Keyring.Revocations[keyring.RevokeDevice] {
+		if _, other, _ := strings.Cut(value, "/"); block && r.Block && other == id {
+			return true
+		}
+	}
+	return false
 }
 
 // deviceIDKind returns the id setting of a device's authority, or "" if there is no such authority.

@@ -102,9 +102,11 @@ func (c *census) count(region *iapmeshv1.RegionStatus, n *keyring.Node, report R
 func (c *census) unreached(n *keyring.Node) bool { return !c.members[n.ID].Reached() && !c.newLeader }
 
 func (c *census) statusOf(n *keyring.Node) *iapmeshv1.NodeStatus {
+	verdict := c.gossip.verdict(n)
 	s := &iapmeshv1.NodeStatus{
 		Node: c.NodeWithEnd(n), Live: c.Reports.Live(n.ID), Leader: n.ID == c.NodeID, Voter: c.members[n.ID].Voter,
-		Unreached: c.unreached(n), Stopped: c.hasStopped(n), CutOff: c.gossip.verdict(n) == nodeCutOff,
+		Unreached: c.unreached(n), Stopped: c.hasStopped(n),
+		CutOff: verdict == nodeCutOff, MaybeCutOff: verdict == undecided,
 	}
 
 	if report, ok := c.Reports.Get(n.ID); ok {

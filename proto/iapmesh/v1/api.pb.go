@@ -776,7 +776,10 @@ type NodeStatus struct {
 	// True if the node is not reporting, but its gossip peers still see it or other regions can still connect to
 	// it, so it is running and may be serving users. False if none of those nodes is reporting, and in release
 	// 0.6 and earlier.
-	CutOff        bool `protobuf:"varint,11,opt,name=cut_off,json=cutOff,proto3" json:"cut_off,omitempty"`
+	CutOff bool `protobuf:"varint,11,opt,name=cut_off,json=cutOff,proto3" json:"cut_off,omitempty"`
+	// True if the node has only just stopped reporting, and its gossip peers still see it. Within seconds, the
+	// node either counts as cut off or is known to be down. Always false before release 0.9.
+	MaybeCutOff   bool `protobuf:"varint,12,opt,name=maybe_cut_off,json=maybeCutOff,proto3" json:"maybe_cut_off,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -884,6 +887,13 @@ func (x *NodeStatus) GetStopped() bool {
 func (x *NodeStatus) GetCutOff() bool {
 	if x != nil {
 		return x.CutOff
+	}
+	return false
+}
+
+func (x *NodeStatus) GetMaybeCutOff() bool {
+	if x != nil {
+		return x.MaybeCutOff
 	}
 	return false
 }
@@ -4832,7 +4842,7 @@ const file_iapmesh_v1_api_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
 	"\amembers\x18\x02 \x01(\rR\amembers\x12\x1c\n" +
 	"\tanswering\x18\x03 \x01(\rR\tanswering\x12\x1a\n" +
-	"\bproblems\x18\x04 \x03(\tR\bproblems\"\xe4\x02\n" +
+	"\bproblems\x18\x04 \x03(\tR\bproblems\"\x88\x03\n" +
 	"\n" +
 	"NodeStatus\x12$\n" +
 	"\x04node\x18\x01 \x01(\v2\x10.iapmesh.v1.NodeR\x04node\x12.\n" +
@@ -4847,7 +4857,8 @@ const file_iapmesh_v1_api_proto_rawDesc = "" +
 	"\aleaving\x18\t \x01(\tR\aleaving\x12\x18\n" +
 	"\astopped\x18\n" +
 	" \x01(\bR\astopped\x12\x17\n" +
-	"\acut_off\x18\v \x01(\bR\x06cutOff\"\x14\n" +
+	"\acut_off\x18\v \x01(\bR\x06cutOff\x12\"\n" +
+	"\rmaybe_cut_off\x18\f \x01(\bR\vmaybeCutOff\"\x14\n" +
 	"\x12ListMembersRequest\"C\n" +
 	"\x13ListMembersResponse\x12,\n" +
 	"\amembers\x18\x01 \x03(\v2\x12.iapmesh.v1.MemberR\amembers\"\xd3\x01\n" +

@@ -2098,9 +2098,11 @@ func (x *Revocation) GetAddresses() []*BlockedAddress {
 // BlockedAddress is a verified email address of a blocked user. The block applies to this address even if the
 // user gets a new ID.
 type BlockedAddress struct {
-	state        protoimpl.MessageState `protogen:"open.v1"`
-	Email        string                 `protobuf:"bytes,1,opt,name=email,proto3" json:"email,omitempty"`                                    // the address, in lowercase
-	AllProviders bool                   `protobuf:"varint,2,opt,name=all_providers,json=allProviders,proto3" json:"all_providers,omitempty"` // if false, the block applies only to the blocked account's identity provider
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Email string                 `protobuf:"bytes,1,opt,name=email,proto3" json:"email,omitempty"` // the address, in lowercase
+	// Always true in a new block, and ignored in a request: the address is blocked at every identity provider.
+	// If it is false, release 0.8 blocks the address only at the blocked account's provider.
+	AllProviders bool `protobuf:"varint,2,opt,name=all_providers,json=allProviders,proto3" json:"all_providers,omitempty"`
 	// Other accounts that were known to use this address and are exempt from the block, as <idp>/<subject>.
 	Spared        []string `protobuf:"bytes,3,rep,name=spared,proto3" json:"spared,omitempty"`
 	unknownFields protoimpl.UnknownFields

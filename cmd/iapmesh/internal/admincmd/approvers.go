@@ -43,7 +43,7 @@ func followApprovals(
 	approved := state.ApprovedBy(list.Requests, state.Time(list.At), func(p *iapmeshv1.AccessPerson) bool {
 		who := &identity.Identity{Subject: p.GetSubject(), Email: p.GetEmail()}
 		return who.Subject == account ||
-			slices.ContainsFunc(addresses, func(a keyring.BlockedAddress) bool { return a.Matches(account, who) })
+			slices.ContainsFunc(addresses, func(a keyring.BlockedAddress) bool { return a.Matches(who) })
 	})
 
 	for _, r := range list.Requests {

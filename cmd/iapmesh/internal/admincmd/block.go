@@ -3,10 +3,10 @@ package admincmd
 import (
 	"context"
 	"fmt"
-	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/blockaddr"
@@ -30,8 +30,8 @@ type blockFlags struct {
 func (f *blockFlags) add(cmd *cobra.Command) {
 	flags := cmd.Flags()
 	flags.BoolVar(&f.block, "block", false, "also block new sign-ins until the user is unblocked")
-	flags.BoolVar(&f.allProviders, "all-providers", false, "with --block, block the user's email address at "+
-		"every identity provider")
+	flags.BoolVar(&f.allProviders, "all-providers", false, "with --block, exit with status 1 if the "+
+		"user's email address cannot be blocked too")
 	flags.BoolVar(&f.accountOnly, "account-only", false, "with --block, block only the account, not its "+
 		"email address")
 	flags.StringVar(&f.email, "email", "", "with --block, the user's email `ADDRESS`, if the mesh "+
@@ -66,7 +66,7 @@ func (f *blockFlags) fill(req *iapmeshv1.RevokeRequest) error {
 // sign-in.
 func (f *blockFlags) addEmail(req *iapmeshv1.RevokeRequest, email string) {
 	if f.block && !f.accountOnly {
-		req.Addresses = append(req.Addresses, &iapmeshv1.BlockedAddress{Email: email, AllProviders: f.allProviders})
+		req.Addresses = append(req.Addresses, &iapmeshv1.BlockedAddress{Email: email, AllProviders: true})
 	}
 }
 
@@ -78,11 +78,7 @@ func addressesOf(account string, ps []*iapmeshv1.BlockedAddress) []keyring.Block
 
 // addressText describes the scope of a blocked email address in the block on account.
 func addressText(account string, a keyring.BlockedAddress) string {
-	where := identity.Identity{Subject: account}.Provider()
-	if a.AllProviders {
-		where = "all providers"
-	}
-	text := fmt.Sprintf("the block on %s also applies to the address %s at %s", account, a.Email, where)
+	text := fmt.Sprintf("the block on %s also applies to the address %s at all providers", account, a.Email)
 	if len(a.Spared) > 0 {
 		text += ". Other known accounts with this address are exempt: " + strings.Join(a.Spared, ", ")
 	}
@@ -134,25 +130,32 @@ func printUserBlock(
 		c.Note("%s", line)
 	}
 
-	if err == nil && lacksAddress(req, addresses) {
+	if err == nil && len(req.Addresses) > 0 && addresses == "" {
 		return fault.New(fault.Conflict, "%s is blocked, but its email address is not: see the "+
 			"warning above", req.Value)
 	}
 	return err
 }
 
-// lacksAddress reports whether --all-providers was requested but the block has no address that applies at all
-// providers.
-func lacksAddress(req *iapmeshv1.RevokeRequest, has keyring.BlockedAddresses) bool {
-	return slices.ContainsFunc(req.Addresses, (*iapmeshv1.BlockedAddress).GetAllProviders) &&
-		!slices.ContainsFunc(has.List(), func(a keyring.BlockedAddress) bool { return a.AllProviders })
+// blocksAddress reports whether req blocks a user together with the user's email address.
+func blocksAddress(req *iapmeshv1.RevokeRequest) bool {
+	return req.Target == iapmeshv1.RevokeTarget_REVOKE_TARGET_USER && req.Block && !req.AccountOnly &&
+		!isService(req.Value)
+}
+
+// forLeader returns the request to send to the leader.
+func forLeader(req *iapmeshv1.RevokeRequest) *iapmeshv1.RevokeRequest {
+	if blocksAddress(req) {
+		req = proto.CloneOf(req)
+		req.Addresses = blockaddr.OrLastSignIn(req.Addresses)
+	}
+	return req
 }
 
 // addKnownAddresses adds the user's email addresses to a block, as the leader would. It uses the data of
 // whichever control nodes respond.
 func addKnownAddresses(ctx context.Context, c *cli.Context, req *iapmeshv1.RevokeRequest) {
-	if req.Target != iapmeshv1.RevokeTarget_REVOKE_TARGET_USER || !req.Block || req.AccountOnly ||
-		isService(req.Value) {
+	if !blocksAddress(req) {
 		return
 	}
 
@@ -178,7 +181,6 @@ func signedAddressLines(t *cli.Table, d *keyring.SignedDenial) {
 		t.Line("Nodes older than 0.4 block only the account.")
 	case !d.AccountOnly && !isService(d.Value):
 		t.Styled(cli.Yellow, "Only the account is blocked for now. If the leader knows its email address, it "+
-			"will also block that address at the same provider. To block the address now, rerun the command with "+
-			"--email ADDRESS.")
+			"will also block that address. To block the address now, rerun the command with --email ADDRESS.")
 	}
 }

@@ -78,8 +78,7 @@ const endApprovedFlag = "end-approved"
 func runRevoke(ctx context.Context, c *cli.Context, req *iapmeshv1.RevokeRequest, endApproved bool) (err error) {
 	req.EndApproved = endApproved
 	unlisted := isConsent(req) && consentIsUnlisted(ctx, c, req.Value)
-	resp, err := cli.Unary(ctx, c, iapmeshv1.RevocationServiceClient.Revoke,
-		req)
+	resp, err := cli.Unary(ctx, c, iapmeshv1.RevocationServiceClient.Revoke, forLeader(req))
 	if fault.Is(err, fault.Unavailable) {
 		addKnownAddresses(ctx, c, req)
 		if endApproved && profile.OutcomeUnknown(err) {
@@ -176,7 +175,7 @@ Without --block, the user can sign in again, but for the next 30 days the mesh r
 reauthenticated with their identity provider since the revocation. Google, GitHub and 0.2 nodes cannot
 enforce this, and the command warns you if that applies.
 
-A block also applies to the user's verified email address at the same provider, so a new account ID
+A block also applies to the user's verified email address at every provider, so a new account ID
 does not bypass it. Other accounts that signed in with that address in the last 30 days are exempt.
 The output shows the address, the exempt accounts, and any nodes too old to check the address.
 
@@ -196,7 +195,6 @@ To revoke a service, specify service/NAME. This invalidates all of its tokens is
 after the revocation; --block rejects later tokens too. To revoke just one of the service's keys, use
 "iapmesh revoke key".` + withoutLeader,
 		Example: "  iapmesh revoke user ana@example.com --block --reason \"laptop lost\" --wait\n" +
-			"  iapmesh revoke user ana@example.com --block --all-providers --wait\n" +
 			"  iapmesh revoke user okta/00u1x2 --reason \"cookie leaked\" --wait\n" +
 			"  iapmesh revoke user service/ci-shop --wait",
 	}, func(cmd *cobra.Command, req *iapmeshv1.RevokeRequest) (_ bool, err error) {

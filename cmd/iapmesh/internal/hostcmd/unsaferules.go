@@ -2,11 +2,14 @@ package hostcmd
 
 import (
 	"fmt"
+	"maps"
+	"slices"
 	"strings"
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/snapshotfile"
+	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 )
@@ -36,7 +39,29 @@ func (out *checkedSnapshot) reviewRules(s *snapshotfile.Snapshot) error {
 			Closed: h.Closes(), Problem: h.Effect(), Edit: edit})
 	}
 	out.Warnings = append(out.Warnings, unnamedServiceWarnings(view.Config)...)
+	out.Warnings = append(out.Warnings, widenedBlockWarnings(view.Keyring)...)
 	return nil
+}
+
+// widenedBlockWarnings lists the blocks whose address release 0.8 refuses at only one identity provider.
+func widenedBlockWarnings(ring *keyring.Snapshot) (warnings []string) {
+	users := ring.Revocations[keyring.RevokeSubject]
+	for _, account := range slices.Sorted(maps.Keys(users)) {
+		for _, a := range users[account].Addresses.List() {
+			if !users[account].Block || a.AllProviders {
+				continue
+			}
+
+			text := fmt.Sprintf("this release applies the block on %s to the address %s at all identity providers",
+				account, a.Email)
+			if len(a.Spared) > 0 {
+				text += ", except for " + strings.Join(a.Spared, ", ")
+			}
+			warnings = append(warnings, text+". To block only the account, unblock it, and block it again with "+
+				"--account-only")
+		}
+	}
+	return warnings
 }
 
 // unnamedServiceWarnings lists the routes that would admit a Service if it had no administrative role. This

@@ -4,8 +4,12 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/snapshotfile"
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/state"
 )
 
 func TestSnapshotCheckListsRoutesThatCloseToAdministrativeService(t *testing.T) {
@@ -22,5 +26,26 @@ func TestSnapshotCheckListsRoutesThatCloseToAdministrativeService(t *testing.T) 
 	got := unnamedServiceWarnings(config)
 	if len(got) != 1 || !strings.HasPrefix(got[0], "Service/plan ") || !strings.Contains(got[0], " on Route/wiki. ") {
 		t.Errorf("warnings = %q, want one about Service/plan and Route/wiki", got)
+	}
+}
+
+func TestSnapshotCheckListsBlocksThatWiden(t *testing.T) {
+	t.Parallel()
+	entries := []store.Entry{state.PutMesh(keyring.Mesh{ID: "m-1"})}
+	for account, addresses := range map[string][]keyring.BlockedAddress{
+		"corp/ana": {{Email: "ana@example.com", Spared: []string{"corp/twin"}}},
+		"corp/bob": {{Email: "bob@example.com", AllProviders: true}},
+		"corp/eve": nil,
+	} {
+		entries = append(entries, state.PutRevocation(&keyring.Revocation{Kind: keyring.RevokeSubject,
+			Value: account, Block: true, Addresses: keyring.BlockedAddresses("").With(account, addresses...)}))
+	}
+
+	var out checkedSnapshot
+	must.Do(t, out.reviewRules(&snapshotfile.Snapshot{Entries: entries}))
+
+	const want = "corp/ana to the address ana@example.com at all identity providers, except for corp/twin"
+	if len(out.Warnings) != 1 || !strings.Contains(out.Warnings[0], want) {
+		t.Errorf("warnings = %q, want one with %q", out.Warnings, want)
 	}
 }

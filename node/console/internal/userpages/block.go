@@ -189,8 +189,8 @@ func (c candidate) addressEffects(all []candidate) []ui.Cell {
 		return []ui.Cell{{Text: "The account has no verified email address of its own, so the user could sign in " +
 			"again under a different ID."}}
 	}
-	effects := []ui.Cell{{Text: "New accounts at this provider with " + ui.Printable(c.email) +
-		" are refused, too."}}
+	effects := []ui.Cell{{Text: "New accounts with " + ui.Printable(c.email) +
+		" are refused too, at every identity provider."}}
 	if others := addresses[0].Spared; len(others) > 0 {
 		effects = append(effects,
 			ui.Cell{Text: "This block does not apply to " + ui.Printable(health.Some(others)) +
@@ -206,7 +206,9 @@ func blockUser(r *web.Request) (string, error) {
 	// The leader may not know users who only sign in to the console. If this lookup fails, the leader still
 	// blocks the email addresses that it knows.
 	all, _, _ := candidates(r, account)
-	req.Addresses = blockedAddresses(account, all)
+	if !strings.HasPrefix(account, identity.ServiceProvider+"/") {
+		req.Addresses = blockaddr.OrLastSignIn(blockedAddresses(account, all))
+	}
 
 	resp, err := r.Revoke(req)
 	if err != nil || !andApproved {

@@ -16,11 +16,6 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// HoldsEverywhere reports whether a block includes an email address that applies to all providers.
-func HoldsEverywhere(r *keyring.Revocation) bool {
-	return slices.ContainsFunc(r.Addresses.List(), func(a keyring.BlockedAddress) bool { return a.AllProviders })
-}
-
 // usesDefaultNameID reports whether a provider's user IDs depend on the default NameID format, which differs
 // between releases.
 func usesDefaultNameID(p *resource.IdentityProvider) bool {
@@ -73,7 +68,7 @@ func (k *check) events() map[string]event {
 func (k *check) changedAddresses(provider string, fields []string) {
 	var accounts []string
 	for _, r := range k.blocks {
-		if r.Addresses != "" && (providerOf(r.Value) == provider || HoldsEverywhere(r)) {
+		if r.Addresses != "" {
 			accounts = append(accounts, r.Value)
 		}
 	}
@@ -94,7 +89,7 @@ func (k *check) changedSettings() {
 			switch {
 			case providerOf(r.Value) != provider || !k.before(r.At, e) || k.confirmed(r.Value, e):
 			case e.gone && k.blockedUnderAnotherName(r.Value):
-			case r.Addresses == "" || e.gone && !HoldsEverywhere(r):
+			case r.Addresses == "":
 				lost = append(lost, r.Value)
 			case k.now.Sub(e.at) < addressWarnedFor:
 				byAddress = append(byAddress, r.Value)
@@ -107,14 +102,11 @@ func (k *check) changedSettings() {
 			}
 		}
 
-		remedy := "iapmesh revoke user ACCOUNT --block --email ADDRESS"
-		if e.gone {
-			remedy += " --all-providers"
-		}
 		if len(lost) > 0 {
 			k.warn(provider, diag.User.Refs(lost...),
 				"%s, so user IDs may have changed, and these blocks may have no effect: %s. Block "+
-					"each user again with their email address: %s", e.why, some(lost), remedy)
+					"each user again with their email address: iapmesh revoke user ACCOUNT --block --email ADDRESS",
+				e.why, some(lost))
 		}
 		if len(byAddress) > 0 {
 			k.warn(provider, diag.User.Refs(byAddress...),

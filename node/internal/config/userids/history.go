@@ -19,10 +19,9 @@ import (
 
 // event is a change after which a provider's users may have different IDs.
 type event struct {
-	at  time.Time
-	why string
-	// gone is true if the provider was deleted, so that blocks cannot match its users by email address either.
-	gone bool
+	at   time.Time
+	why  string
+	gone bool // the provider was deleted
 }
 
 func changeOf(fields []string, at time.Time) event {
@@ -89,7 +88,7 @@ func (w *walk) back(ctx context.Context, past *iapmeshv1.PastManifest) error {
 		if e.Kind != "IdentityProvider" && e.Kind != "Settings" && !w.unseen[ref] {
 			continue
 		}
-		spec, err := w.read(ctx, ref, e.Hash)
+		spec, err := readSpec(ctx, w.store, ref, e.Hash)
 		if err != nil {
 			return err
 		}
@@ -136,13 +135,13 @@ func (w *walk) compare(at time.Time) {
 
 func deletion(at time.Time) event { return event{at: at, why: "it was deleted or renamed", gone: true} }
 
-// read returns a past version of a resource. It returns nil if the resource did not exist or is in the 0.1
-// format.
-func (w *walk) read(ctx context.Context, ref resource.Ref, hash []byte) (resource.Spec, error) {
+// readSpec returns a past version of a resource. It returns nil if the resource did not exist or is in the
+// 0.1 format.
+func readSpec(ctx context.Context, s store.Reader, ref resource.Ref, hash []byte) (resource.Spec, error) {
 	if len(hash) != 32 {
 		return nil, nil
 	}
-	e, err := w.store.Get(ctx, state.BlobPath([32]byte(hash)))
+	e, err := s.Get(ctx, state.BlobPath([32]byte(hash)))
 	if fault.Is(err, fault.NotFound) {
 		return nil, nil
 	}
