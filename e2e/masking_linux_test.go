@@ -1,13 +1,9 @@
 package e2e_test
 
-import (
-	"strings"
-
-	"github.com/iapmesh/iapmesh/e2e/internal/harness"
-)
+import "strings"
 
 // masksPassword runs a script whose statement contains the comment "ticket 42" and the password top-secret.
-// It checks that the audit log masks the password, while the session recording keeps it.
+// It checks that the audit log masks the password, and that owners get the rest of the text.
 func (s *databaseStory) masksPassword(u *databaseUser, script string) {
 	s.t.Helper()
 	u.prints(script, "")
@@ -18,6 +14,9 @@ func (s *databaseStory) masksPassword(u *databaseUser, script string) {
 		s.t.Errorf("an audit search for the password returned %s, want no records", found)
 	}
 
-	harness.Says(&s.mesh.CommandLine, false, "'top-secret'", "audit", "recording", id, "--text")
+	full := s.mesh.Run("audit", "recording", id, "--text")
+	if !strings.Contains(full, "ticket 42") || strings.Contains(full, "top-secret") {
+		s.t.Errorf("the recording is %s, want the statement without its password", full)
+	}
 	s.mesh.ConsoleFinds("q=ticket+42&answer=event", "with masked literals")
 }

@@ -11,14 +11,15 @@ import (
 func TestMaskedStatementIsRecordedWithSeparateFullTextEvent(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		const (
-			sql    = "ALTER USER a IDENTIFED BY 'secret'; DROP TABLE t"
-			masked = "ALTER USER a IDENTIFED BY '********'; DROP TABLE t"
+			sql    = "ALTER USER a IDENTIFED BY 'secret'; DO 'kept'"
+			masked = "ALTER USER a IDENTIFED BY '********'; DO '********'"
+			full   = "ALTER USER a IDENTIFED BY '********'; DO 'kept'"
 		)
 		l := loggedIn(t, classic)
 		l.wantForwarded(query(sql), failure(1064, "near 'IDENTIFED BY 'secret''"))
 
 		got := l.recorded("statement full_text result", "event", "masked", "sql", "message")
-		want := []string{"statement|true|" + masked + "|", "full_text|||" + sql, "result|true|" + masked + "|"}
+		want := []string{"statement|true|" + masked + "|", "full_text|||" + full, "result|true|" + masked + "|"}
 		if diff := cmp.Diff(want, got); diff != "" {
 			t.Errorf("events (-want +got):\n%s", diff)
 		}
@@ -33,8 +34,8 @@ func TestPreparedStatementIsMaskedInPrepareAndExecuteEvents(t *testing.T) {
 		l.wantForwarded(packets(0, executes), failure(1819, "secret is too short"))
 
 		got := l.recorded("prepare statement full_text result", "event", "masked", "sql", "message")
-		want := []string{"prepare" + masked, "full_text|||" + sql, "result" + masked, "statement" + masked,
-			"result" + masked}
+		want := []string{"prepare" + masked, "full_text|||/* c */ SET PASSWORD = '********'", "result" + masked,
+			"statement" + masked, "result" + masked}
 		if diff := cmp.Diff(want, got); diff != "" {
 			t.Errorf("events (-want +got):\n%s", diff)
 		}
@@ -43,7 +44,7 @@ func TestPreparedStatementIsMaskedInPrepareAndExecuteEvents(t *testing.T) {
 
 func TestLongStatementIsMaskedWithoutTruncation(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
-		sql := "SET PASSWORD = '" + strings.Repeat("secret ", 50_000) + "';" + strings.Repeat(" DO 1;", 2000) +
+		sql := "SET @password = '" + strings.Repeat("secret ", 50_000) + "';" + strings.Repeat(" DO 1;", 2000) +
 			"DROP TABLE t"
 		l := loggedIn(t, classic)
 		l.content = false

@@ -1,7 +1,7 @@
 // Package sqllog builds the audit events of the database gateways, so that one search finds a statement
 // regardless of the database type (docs/decisions/0063-a-statement-is-recorded-before-it-runs.md).
 //
-// No byte of a statement is lost, regardless of its length and encoding.
+// Apart from its passwords, no byte of a statement is lost, regardless of its length and encoding.
 //
 // Each gateway decides when to record an event, and package sqlmask identifies the passwords in a statement.
 package sqllog

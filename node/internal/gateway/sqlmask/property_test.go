@@ -18,6 +18,7 @@ type script struct {
 	backslash     bool     // whether a backslash escapes in '…'
 	letters       []string // non-ASCII letters of the session's character set
 	isMultibyte   bool     // whether a letter's last byte can be a backslash or a backtick
+	keptTokens    []string // the tokens that owners must see
 	visibleTokens []string // the tokens that viewers must see
 	alwaysVisible []string // the subset that is always visible: keywords, and everything before a statement's first literal
 }
@@ -83,6 +84,7 @@ func (s *script) statement() string {
 
 	text, isHead := "", true
 	for part := range strings.FieldsSeq(s.pick(forms...)) {
+		isSecret := part == "SECRET"
 		switch part {
 		case "SECRET":
 			part, isHead = s.literal(marker), false
@@ -97,13 +99,16 @@ func (s *script) statement() string {
 				s.alwaysVisible = append(s.alwaysVisible, part)
 			}
 		}
+		if !isSecret {
+			s.keptTokens = append(s.keptTokens, part)
+		}
 		text += s.gap() + part
 	}
 	return text
 }
 
 // checkScript masks a random script. Viewers must see no password, but every executed token in order.
-// Owners must get the full text.
+// Owners must get everything but the passwords.
 func checkScript(t *testing.T, seed uint64) {
 	t.Helper()
 	s := newScript(seed)
@@ -117,8 +122,8 @@ func checkScript(t *testing.T, seed uint64) {
 	if strings.Contains(got.SQL, marker) {
 		t.Errorf("seed %d: a password is not masked:\n sent %q\nshown %q", seed, sql, got.SQL)
 	}
-	if len(statements) > 1 && got.SQL != sql && got.Full != sql {
-		t.Errorf("seed %d: full text for owners = %q, want %q", seed, got.Full, sql)
+	if got.Masked() {
+		s.checkFullText(t, sql, got.Full)
 	}
 
 	// If servers disagree about where a literal ends, a token after it may be part of a password, so it may be
@@ -139,6 +144,27 @@ func checkScript(t *testing.T, seed uint64) {
 	}
 }
 
+// checkFullText checks that owners get every token and every value. If the quoting is unambiguous, they must
+// get no account password.
+func (s *script) checkFullText(t *testing.T, sql, full string) {
+	t.Helper()
+
+	rest := full
+	for _, token := range s.keptTokens {
+		_, after, found := strings.Cut(rest, token)
+		if !found {
+			t.Errorf("token %q is missing from the full text:\nsent %q\nfull %q", token, sql, full)
+			return
+		}
+		rest = after
+	}
+
+	ambiguous := strings.Contains(sql, `\'`) || strings.Contains(sql, `\"`) || s.isMultibyte
+	if !ambiguous && !strings.Contains(sql, "MASTER") && strings.Contains(full, marker) {
+		t.Errorf("a password is in the full text:\nsent %q\nfull %q", sql, full)
+	}
+}
+
 func TestMaskHidesPasswordsInRandomScripts(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
@@ -148,8 +174,8 @@ func TestMaskHidesPasswordsInRandomScripts(t *testing.T) {
 	}
 }
 
-// FuzzMask checks two properties for arbitrary input. Owners get the full text, unless it is a plain
-// password statement. Viewers get only bytes of the text and asterisks.
+// FuzzMask checks two properties for arbitrary input. Owners get a full text, unless it is a plain password
+// statement. Both texts consist only of bytes of the input and asterisks.
 func FuzzMask(f *testing.F) {
 	for d, texts := range maskedTexts {
 		for _, marked := range texts {
@@ -167,17 +193,19 @@ func FuzzMask(f *testing.F) {
 		// A trailing comment ensures that the text is not a plain password statement.
 		sql += "/**/"
 		got := mask(d, sql)
-		if got.SQL != sql && (got.Full != sql || !got.Private) {
+		if got.SQL != sql && (!got.Masked() || !got.Private) {
 			t.Fatalf("Mask(%q) = %#v, want the full text kept as private", sql, got)
 		}
 
-		rest := sql
-		for _, c := range []byte(strings.ReplaceAll(got.SQL, "*", "")) {
-			at := strings.IndexByte(rest, c)
-			if at < 0 {
-				t.Fatalf("masked text %q contains bytes that are not in the input %q", got.SQL, sql)
+		for _, text := range []string{got.SQL, got.Full} {
+			rest := sql
+			for _, c := range []byte(strings.ReplaceAll(text, "*", "")) {
+				at := strings.IndexByte(rest, c)
+				if at < 0 {
+					t.Fatalf("masked text %q contains bytes that are not in the input %q", text, sql)
+				}
+				rest = rest[at+1:]
 			}
-			rest = rest[at+1:]
 		}
 	})
 }

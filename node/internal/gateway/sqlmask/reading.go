@@ -55,7 +55,8 @@ const (
 )
 
 // appendReadings appends the default reading, followed by every other reading that could lex sql differently.
-func appendReadings(all []reading, base reading, sql string) []reading {
+// Unless thorough is set, it appends only the two most common readings.
+func appendReadings(all []reading, base reading, sql string, thorough bool) []reading {
 	d := base.dialect
 	all = append(all, base)
 
@@ -69,7 +70,7 @@ func appendReadings(all []reading, base reading, sql string) []reading {
 	if strings.Contains(sql, `\'`) || strings.Contains(sql, `\"`) || strings.Contains(sql, wideBackslash) {
 		vary(1, func(r reading) reading { r.otherEscapes = true; return r })
 	}
-	if len(sql) > maxThorough {
+	if !thorough {
 		return all
 	}
 	if d == MySQL && strings.Contains(sql, `\"`) {

@@ -6,7 +6,7 @@
 //	SELECT 'a'                                     no password: recorded as is
 //	ALTER USER a IDENTIFIED BY 'x'                 a plain account statement: the password is discarded
 //	ALTER USER a IDENTIFIED BY 'x'; DROP TABLE t   anything else with a password: all literals are masked,
-//	                                               and the full text is kept for owners
+//	                                               and owners get the text without account passwords
 //
 // Bytes are discarded only from a string that every server reads as a password, so a user cannot hide a
 // statement from owners. The package has a lexer but no parser, and does not know the session's settings.
@@ -43,7 +43,8 @@ type Text struct {
 	Private bool   // the server's error message could quote a password
 }
 
-// Masked reports whether the literals in SQL are masked, in which case Full contains them.
+// Masked reports whether the literals in SQL are masked, in which case Full contains them, except for
+// the passwords of account statements.
 func (t Text) Masked() bool { return t.Full != "" }
 
 // Session masks the statements of one connection, which must be passed in order. The zero value is ready to
@@ -72,11 +73,13 @@ func (s *Session) Mask(d Dialect, sql string) Text {
 	// A plain statement can still contain another password, for example after a misspelled keyword.
 	var buffer [maxReadings]reading
 	s.budget = budgetFor(t.SQL)
-	readings := appendReadings(buffer[:0], reading{dialect: d, budget: &s.budget}, t.SQL)
+	base := reading{dialect: d, budget: &s.budget}
+	readings := appendReadings(buffer[:0], base, t.SQL, len(t.SQL) <= maxThorough)
 	if !hasPassword(t.SQL, readings) && !s.budget.isExhausted() {
 		return t
 	}
 
+	t.SQL = dropPasswords(d, t.SQL)
 	masked := maskLiterals(t.SQL, readings)
 	if s.budget.isExhausted() {
 		masked = maskAllButKeywords(t.SQL)

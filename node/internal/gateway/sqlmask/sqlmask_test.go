@@ -1,6 +1,7 @@
 package sqlmask_test
 
 import (
+	"regexp"
 	"strings"
 	"testing"
 
@@ -24,6 +25,14 @@ func expand(marked string) (sent, shown string) {
 		sent, shown = sent+secret, shown+"********"
 	}
 }
+
+// lacksOnlyMaskedParts reports whether full differs from the marked text only within its masked parts.
+func lacksOnlyMaskedParts(full, marked string) bool {
+	pattern := strings.NewReplacer("«", `(?:\*{8}.*|`, "»", ")").Replace(regexp.QuoteMeta(asUTF8(marked)))
+	return regexp.MustCompile("^" + pattern + "$").MatchString(asUTF8(full))
+}
+
+func asUTF8(text string) string { return strings.ToValidUTF8(text, "?") }
 
 var maskedTexts = map[sqlmask.Dialect][]string{
 	sqlmask.MySQL: {
@@ -125,7 +134,7 @@ func TestLiteralsAreMasked(t *testing.T) {
 		for _, marked := range texts {
 			sent, shown := expand(marked)
 			got := mask(d, sent)
-			if got != (sqlmask.Text{SQL: shown, Full: sent, Private: true}) {
+			if got.SQL != shown || !got.Private || !lacksOnlyMaskedParts(got.Full, marked) {
 				t.Errorf("Mask(%q):\n got %#v\nwant SQL %q, with the full text kept as private", sent, got, shown)
 			}
 		}
@@ -229,8 +238,9 @@ func TestAmbiguousQuotingCannotHideStatement(t *testing.T) {
 	} {
 		for _, sql := range texts {
 			got := mask(d, sql)
-			if !strings.Contains(got.SQL, "DROP TABLE orders") || got.SQL != sql && got.Full != sql {
-				t.Errorf("Mask(%q) = %#v, want DROP TABLE orders visible and the full text kept", sql, got)
+			if !strings.Contains(got.SQL, "DROP TABLE orders") || got.SQL != sql &&
+				!strings.Contains(got.Full, "DROP TABLE orders") {
+				t.Errorf("Mask(%q) = %#v, want DROP TABLE orders visible, also to owners", sql, got)
 			}
 		}
 	}
@@ -251,9 +261,9 @@ func TestRecognizedPasswordIsMaskedEvenInFullText(t *testing.T) {
 	t.Parallel()
 	for sql, want := range map[string]sqlmask.Text{
 		"CREATE USER a IDENTIFIED BY 'x'": {SQL: "CREATE USER a IDENTIFIED BY '********'", Private: true},
-		"CREATE USER a IDENTIFIED BY 'x', b IDENTIFED BY 'y'": {Private: true,
-			SQL:  "CREATE USER a IDENTIFIED BY '********', b IDENTIFED BY '********'",
-			Full: "CREATE USER a IDENTIFIED BY '********', b IDENTIFED BY 'y'"},
+		"CREATE USER a IDENTIFIED BY 'x', b IDENTIFIED 'y'": {Private: true,
+			SQL:  "CREATE USER a IDENTIFIED BY '********', b IDENTIFIED '********'",
+			Full: "CREATE USER a IDENTIFIED BY '********', b IDENTIFIED 'y'"},
 	} {
 		got := mask(sqlmask.MySQL, sql)
 		if got != want {
@@ -303,7 +313,7 @@ func TestTextTooCostlyToAnalyzeKeepsOnlyKeywords(t *testing.T) {
 		"SET PASSWORD = secret; DO " + everyReading + filler + "1":                    "SET * DO *",
 	} {
 		got := mask(sqlmask.MySQL, sql)
-		if got.SQL != want || got.Full != sql || !got.Private {
+		if got.SQL != want || !strings.Contains(got.Full, filler) || !got.Private {
 			t.Errorf("Mask(%.30q) = %.60q, want %q", sql, got.SQL, want)
 		}
 	}

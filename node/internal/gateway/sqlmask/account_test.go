@@ -1,0 +1,79 @@
+package sqlmask_test
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/node/internal/gateway/sqlmask"
+)
+
+// In these texts, «…» marks what owners do not get.
+var fullTexts = map[sqlmask.Dialect][]string{
+	sqlmask.PostgreSQL: {
+		"begin; alter role report password '«x»'; commit",
+		"BEGIN; CREATE USER \"jörg\" ENCRYPTED PASSWORD '«it''s; ä»' VALID UNTIL '2030-01-01'; SELECT 'kept'",
+		"/* don't */ ALTER ROLE a PASSWORD /* c */ $p$«a$$b»$p$; CREATE GROUP b PASSWORD E'«a\\\\»' -- c",
+		"SELECT 1; ALTER ROLE a PASSWORD U&'«x»' UESCAPE '!'; ALTER ROLE b PASSWORD '«x»'\n'«y»'",
+		"CREATE USER MAPPING FOR a SERVER s OPTIONS (user 'a', password '«x»', host 'kept')",
+		`ALTER ROLE a PASSWORD '«x»'; SELECT E'O\'Brien', 'a\'`,
+		`SELECT E'O\'Brien'; ALTER ROLE a PASSWORD E'«it\'s»'`,
+		"SELECT 1; ALTER USER a PASWORD '«x»",
+		"DO $$ BEGIN IF true THEN CREATE ROLE a PASSWORD '«x»'; END IF; PERFORM 'kept'; END $$",
+		"DO 'BEGIN PERFORM ''a''; ALTER ROLE a PASSWORD ''«it''''s»''; END' LANGUAGE plpgsql",
+		"DO $$ BEGIN EXECUTE 'ALTER ROLE a PASSWORD ''«x»'''; END $$",
+
+		// Not an account's password, or not under every reading
+		"UPDATE users SET password = 'kept'; ALTER ROLE a SET app.password TO 'kept'",
+		`ALTER ROLE a PASSWORD 'x\'; DROP TABLE t; --'; SELECT 1`,
+		`SELECT 'a\'; ALTER ROLE a PASSWORD '; DROP TABLE t; --'`,
+		"DO $$ 1 #; ALTER ROLE a PASSWORD '\nerase() #' $$ LANGUAGE plpython3u",
+		`DO E'BEGIN ALTER ROLE a PASSWORD ''\x27; DROP TABLE t; PERFORM \x27''; END'`,
+	},
+	sqlmask.MySQL: {
+		"START TRANSACTION; ALTER USER 'a'@'%' IDENTIFIED BY '«x»' REPLACE \"«y»\" COMMENT 'kept'; COMMIT",
+		"# don't\nCREATE OR REPLACE USER jörg IDENTIFIED BY _utf8mb4'«x»' '«y»', 'b' IDENTIFED BY '«C:\\\\»'",
+		"CREATE USER a IDENTIFIED WITH 'caching_sha2_password' AS 0x«2441»; DO 'kept'",
+		"DO 1; ALTER USER a IDENTIFIED VIA ed25519 USING PASSWORD('«x»') OR 'pam' USING '«y»'",
+		"GRANT ALL ON TABLE \"password\" TO 'eve' IDENTIFIED BY PASSWORD '«*AB»' WITH GRANT OPTION AS 'root'; DO 1",
+		"DO 1; SET PASSWORD FOR 'a'@'b' = PASSWORD('«x»'); SET PASSWORD = '«y»', @s = 'DROP TABLE t'",
+		"/*!40101 SET NAMES 'utf8' */; CREATE USER /*!50706 IF NOT EXISTS */ a IDENTIFIED BY '«x»'",
+		`INSERT INTO t VALUES ('a\'b\'c'); ALTER USER a IDENTIFIED BY '«x»'; DO 'O\'Brien'`,
+		"PREPARE s FROM 'ALTER USER a IDENTIFIED BY ''«x»'''; EXECUTE IMMEDIATE \"SET PASSWORD = '«y»'\"",
+		"BEGIN NOT ATOMIC CREATE USER a IDENTIFIED BY '«x»'; END",
+		"INSERT INTO t VALUES " + strings.Repeat("('a'),", 50_000) + "('b'); SET PASSWORD = '«x»'",
+
+		// Not an account's password, or not under every reading
+		"SET @password = 'DROP TABLE t'; SET passwd = 'kept'; UPDATE t SET password = 'kept'",
+		"CHANGE MASTER TO MASTER_PASSWORD = 'kept'",
+		`ALTER USER a IDENTIFIED BY 'it\'s'; DO 1`,
+		"DO 1; SET PASSWORD = '\xbf\\'; DROP TABLE t; -- '",
+		"SET /*!99999 PASSWORD FOR */ /*!1 @ */ PASSWORD = 'DROP TABLE t'; DO 1",
+
+		// A server that skips only the first comment runs the DROP.
+		"DO 1 /*!99999 ' */ /*!50000 + ' */ */ ; ALTER USER a IDENTIFIED BY ' */; DROP TABLE t; -- '",
+		// The DROP runs if the first statement has backslash escapes, and the later ones do not.
+		`SET @a = '\'', sql_mode = 'NO_BACKSLASH_ESCAPES'; DO '\'; SET PASSWORD = '; DROP TABLE t; -- '`,
+		// Long texts are masked under two readings only, but the DROP runs under a third.
+		"DO " + strings.Repeat("1,", 140_000) + "1 [a; SET PASSWORD = ']; DROP TABLE t; -- '",
+	},
+}
+
+func TestFullTextLacksOnlyUnambiguousAccountPasswords(t *testing.T) {
+	t.Parallel()
+	tail := func(text string) string { return text[max(len(text)-200, 0):] }
+
+	for d, texts := range fullTexts {
+		for _, marked := range texts {
+			sent, want := expand(marked)
+			got := mask(d, sent)
+
+			stored := got.Full
+			if !got.Masked() {
+				stored = got.SQL
+			}
+			if stored != want {
+				t.Errorf("Mask(%q): owners get\n%q, want\n%q", tail(sent), tail(stored), tail(want))
+			}
+		}
+	}
+}
