@@ -204,10 +204,13 @@ func (x *exchange) claim(name string) string {
 		if who.Email != "" {
 			return oneLine(who.Email)
 		}
-		if provider, subject, _ := strings.Cut(who.Subject, "/"); provider != identity.ServiceProvider {
-			return oneLine(subject)
+
+		// A subject is unique only within its provider, and a service could have the same name as a user.
+		provider, subject, _ := strings.Cut(who.Subject, "/")
+		if provider == identity.ServiceProvider || len(x.req.Route.IdentityProviders) > 1 {
+			return oneLine(who.Subject)
 		}
-		return oneLine(who.Subject) // keep the prefix, or a service could have the same name as a user
+		return oneLine(subject)
 	case "groups":
 		var b strings.Builder
 		for _, g := range x.assertion.Groups {

@@ -42,7 +42,7 @@ func All(
 		r.region = regions[0]
 	}
 	return slices.Concat(r.displacedServices(), r.unusableTokens(), r.cacheOverrides(ctx),
-		r.consoleCertificates(), r.ambiguousUsers())
+		r.consoleCertificates())
 }
 
 type review struct {
@@ -71,28 +71,6 @@ func (r *review) cacheOverrides(ctx context.Context) (notices []Notice) {
 		cause := fmt.Sprintf("response_headers: with this %s, a CDN or other shared cache may store protected "+
 			"responses and serve them to anyone", strings.Join(slices.Sorted(maps.Keys(overrides)), " and "))
 		notices = append(notices, Notice{route.Ref(), cause, "remove public and s-maxage"})
-	}
-	return notices
-}
-
-// ambiguousUsers finds the routes that send the claim "user" for several identity providers. Without a
-// verified email address, that claim is the bare subject, which is unique only within one provider.
-func (r *review) ambiguousUsers() (notices []Notice) {
-	for _, route := range r.config.Routes {
-		if len(route.IdentityProviders) < 2 {
-			continue
-		}
-
-		for _, header := range slices.Sorted(maps.Keys(route.Assertion.ClaimHeaders)) {
-			if route.Assertion.ClaimHeaders[header] != "user" {
-				continue
-			}
-
-			cause := "assertion.claim_headers: " + header + " can be the same for two people, because users " +
-				"without a verified email address are sent as their subject, which another of the route's " +
-				"identity providers may use too"
-			notices = append(notices, Notice{route.Ref(), cause, "send subject instead of user"})
-		}
 	}
 	return notices
 }

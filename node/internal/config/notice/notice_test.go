@@ -33,13 +33,10 @@ upstreams: [{url: 'http://127.0.0.1:1'}]
 func TestNoticesFlagRiskyConfiguration(t *testing.T) {
 	t.Parallel()
 	const (
-		users   = "allow: [{authenticated: true}]\n"
-		cached  = "response_headers: {Cache-Control: 'public, max-age=60'}\n"
-		shares  = "Route/wiki: response_headers: with this Cache-Control"
-		other   = "---\n{kind: Service, name: shop, tokens: [{issuer: 'https://ci.example.com', claims: "
-		partner = "---\n{kind: IdentityProvider, name: partner, oidc: {issuer: 'https://p.example.com', client_id: a}}\n" +
-			"---\n{kind: Route, name: shop, hosts: [shop.example.com], identity_providers: [okta, partner], " +
-			"upstreams: [{url: 'http://127.0.0.1:1'}], assertion: {claim_headers: "
+		users  = "allow: [{authenticated: true}]\n"
+		cached = "response_headers: {Cache-Control: 'public, max-age=60'}\n"
+		shares = "Route/wiki: response_headers: with this Cache-Control"
+		other  = "---\n{kind: Service, name: shop, tokens: [{issuer: 'https://ci.example.com', claims: "
 	)
 
 	for name, tc := range map[string]struct {
@@ -57,10 +54,6 @@ func TestNoticesFlagRiskyConfiguration(t *testing.T) {
 		"admin_only, no role":  {route: other + "{repository: blog}, admin_only: true}]}", want: "it has no role"},
 		"admin_only editor": {route: other + "{repository: blog}, admin_only: true}], groups: [blog]}\n---\n" +
 			"{kind: Zone, name: blog, editors: {groups: [service/blog], hosts: [blog.example.com]}}"},
-
-		"user, one provider":     {route: "assertion: {claim_headers: {X-User: user}}"},
-		"user, two providers":    {route: partner + "{X-User: user}}}", want: "Route/shop: assertion.claim_headers: X-User"},
-		"subject, two providers": {route: partner + "{X-User: subject}}}"},
 
 		"override":             {route: cached + users, adminOnly: true, want: shares},
 		"override with ips":    {route: cached + "allow: [{anyone: true, ips: [10.0.0.0/8]}]", want: shares},
