@@ -129,9 +129,11 @@ func TestBalancerInsideAllowedIPRangeCausesWarning(t *testing.T) {
 	}
 
 	for range 5 {
-		get("/wiki")
+		if status := get("/wiki"); status != http.StatusForbidden {
+			t.Errorf("status behind an untrusted load balancer = %d, want 403", status)
+		}
 	}
-	awaitWarnings(t, mesh, "rule Route/wiki: allow[0].ips matches every request that comes through 127.0.0.1")
+	awaitWarnings(t, mesh, "rule Route/wiki: IP rules deny the requests that come through 127.0.0.1")
 	awaitFinding(t, mesh, "trusted_proxies", "node eu-west-1: it gets requests with X-Forwarded-For from 127.0.0.1")
 	if status := get("/.iapmesh/client_address"); status != http.StatusNotFound {
 		t.Errorf("status of an anonymous request for the client address = %d, want 404", status)

@@ -108,7 +108,8 @@ func (p *proxyRole) addSignIn() error {
 		AuditLog: p.auditLog, Refusals: p.auditLog.refusals, Leader: leader, Grants: leader, Consents: leader,
 		RenewOpen: leader.RenewOpen, RenewUndelivered: leader.RenewUndelivered,
 		Requests: grants.Client{Link: p.leader.client, Views: p.views.Source}, ClientIP: proxy.ClientIP,
-		Logger: p.logger, Registerer: p.registry, Now: p.env.Now, ConsoleAddress: p.config.Listen.Console,
+		Forwarding: proxy.Forwarding,
+		Logger:     p.logger, Registerer: p.registry, Now: p.env.Now, ConsoleAddress: p.config.Listen.Console,
 		LeaderSilence: p.leader.membership.LeaderSilence,
 	})
 	if err != nil {

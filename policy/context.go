@@ -195,6 +195,9 @@ func sessionRecord(r *Request, n needs, tmp *scratch) types.Record {
 	if n&needIP != 0 {
 		ip := r.SourceIP.Unmap().WithZone("")
 		session["ip"] = types.IPAddr(netip.PrefixFrom(ip, ip.BitLen()))
+		if other := r.client.forwarded; other.IsValid() {
+			session[forwardedAttribute] = types.IPAddr(netip.PrefixFrom(other, other.BitLen()))
+		}
 	}
 	if n&needRegion != 0 {
 		session["region"] = uid(typeRegion, r.Region)

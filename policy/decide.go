@@ -30,7 +30,18 @@ func (s *Set) Decide(r *Request) (d Decision) {
 		return Decision{Refused: true, Reason: "refused: " + why}
 	}
 
-	if d = s.decideUnverified(r, rt, s.evaluate(r, rt)); d.Allow {
+	r = s.withClient(r, rt)
+	d = s.decide(r, rt)
+	if !d.Allow && r.client.mode != addressKnown {
+		return s.blameClient(r, rt, d)
+	}
+	return d
+}
+
+// decide evaluates a valid request.
+func (s *Set) decide(r *Request, rt *route) Decision {
+	d := s.decideUnverified(r, rt, s.evaluate(r, rt))
+	if d.Allow {
 		return s.decideParts(r, rt, d)
 	}
 
@@ -144,6 +155,9 @@ func (s *Set) evaluate(r *Request, rt *route) Decision {
 				}
 			}
 			if rule.who.matches(principal, tmp.groups) && (rt.closings == nil || s.closingOf(rt, rule, r) == nil) {
+				if r.client.mode != addressKnown && rule.byAddress != nil {
+					rule = rule.byAddress()[r.client.mode]
+				}
 				tmp.candidates = append(tmp.candidates, rule)
 				n |= rule.needs
 			}

@@ -67,7 +67,7 @@ func (s *Set) MissedEndpoints(r *Request) (text string) {
 		return ""
 	}
 
-	t := s.try(r, rt, needAll)
+	t := s.try(s.withClient(r, rt), rt, needAll)
 	for _, permit := range rt.applicable(t) {
 		if permit.permitsTools() && len(t.misses(permit)) == 1 {
 			return rt.endpoints.text

@@ -158,6 +158,7 @@ func (s *Set) Explain(r *Request) (out Explanation, err error) {
 		return out, nil
 	}
 
+	r = s.withClient(r, rt)
 	if r.Principal.UnverifiedEmail != "" && !out.Decision.Allow && s.evaluate(r, rt).Allow {
 		r = asVerified(r) // the unverified address caused the denial
 	}

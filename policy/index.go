@@ -73,6 +73,9 @@ type rule struct {
 	// groupIDPs lists the identity providers whose groups the rule names. The blind variant is used only for
 	// users of these providers.
 	groupIDPs []string
+	// byAddress returns the variants that replace this rule behind an untrusted proxy. It is nil unless the
+	// rule tests the client's address.
+	byAddress func() [addressModes]*rule
 
 	emails   *emailList      // the short-form email list, or nil
 	groups   []string        // groups that the rule names
@@ -117,6 +120,7 @@ func newRule(id, source string, tree *ast.Policy, emails *emailList, actions map
 
 	r.cedar = cedar.NewPolicyFromAST((*publicast.Policy)(&inner))
 	second.rule(r, &inner)
+	r.varyAddress(inner)
 	r.blind = r.withoutGroups(inner, second)
 	if len(second.paths) > 0 {
 		r.paths = second.paths
@@ -154,6 +158,7 @@ func (r *rule) withoutGroups(inner ast.Policy, second *respeller) *rule {
 		out.cedar = cedar.NewPolicyFromAST((*publicast.Policy)(&inner))
 		second.rule(&out, &inner)
 	}
+	out.varyAddress(inner)
 	return &out
 }
 
@@ -263,6 +268,7 @@ type bucket struct {
 	userTests userTests
 	// refusesGroups is set if group membership can cause a denial.
 	refusesGroups bool
+	readsIP       bool // a rule tests the client's address
 	// operations holds the needOperation attributes that the permits name.
 	operations needs
 }
@@ -303,6 +309,7 @@ func (b *bucket) add(r *rule) {
 		b.userTests.add(r)
 	}
 	b.refusesGroups = b.refusesGroups || r.refusesGroups()
+	b.readsIP = b.readsIP || r.needs&needIP != 0
 }
 
 func (b *bucket) seal() {
@@ -331,6 +338,7 @@ type route struct {
 	indexed bool
 	// refusesGroups is set if group membership can cause a denial.
 	refusesGroups bool
+	readsIP       bool // a rule tests the client's address
 	operations    Operations
 	endpoints     endpoints
 	closings      map[cedar.PolicyID][]*Closing // nil for most routes
@@ -355,6 +363,7 @@ func (rt *route) addBucket(b *bucket) {
 	}
 	rt.buckets, rt.indexed = append(rt.buckets, b), rt.indexed || b.byWho != nil
 	rt.refusesGroups = rt.refusesGroups || b.refusesGroups
+	rt.readsIP = rt.readsIP || b.readsIP
 	if len(b.groups) > 0 {
 		rt.groups = append(rt.groups, b.groups)
 	}

@@ -72,6 +72,7 @@ type miss struct {
 	closed            *Closing          // keeps the policy from admitting the caller; principal is set too
 	ownAccount        bool              // the policy does not name the personal account
 	blind             bool              // the user's groups are not known
+	noAddress         bool              // the clause tests the client's address, which is not known
 	clause            ast.ConditionType // the unmet clause, unless principal or action is set
 	err               error             // error from evaluating the clause
 }
@@ -125,9 +126,10 @@ func (t *trial) unmet(r *rule, action int) []miss {
 			continue
 		}
 
-		v, err := eval.Eval(c.Body, t.env)
+		mode := t.request.client.mode
+		v, err := eval.Eval(mode.clause(r, c), t.env)
 		if err != nil || v != types.Boolean(c.Condition == ast.ConditionWhen) {
-			out = append(out, miss{clause: c, err: err})
+			out = append(out, miss{clause: c, err: err, noAddress: mode == addressUnknown && readsIP(c.Body)})
 		}
 	}
 
@@ -193,7 +195,7 @@ func (s *Set) Nearest(r *Request) (id, missing string) {
 		return "", ""
 	}
 
-	t := s.try(r, rt, n)
+	t := s.try(s.withClient(r, rt), rt, n)
 	var best *rule
 	var bestMisses []miss
 	minDistance := 0
@@ -257,6 +259,9 @@ func (r *rule) texts(missing []miss) []string {
 
 		if m.blind {
 			text += unknownGroupsNote
+		}
+		if m.noAddress {
+			text += unknownAddressNote
 		}
 		out = append(out, text)
 	}

@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/wire/forwarded"
 )
 
 // Request is an access request for a [Set] to decide. The zero value is refused.
@@ -23,6 +24,11 @@ type Request struct {
 	Region     string     // where the request is served
 	Now        time.Time
 	KeyringAge time.Duration // age of the node's view; negative if unknown, which is treated as infinitely old
+
+	// Forwarding holds the forwarding headers that SourceIP sent, although it is not a trusted proxy. They can
+	// only reduce access, and only on a route whose policies test the address.
+	Forwarding forwarded.Headers
+	client     client // derived from Forwarding; see Set.withClient
 }
 
 // Operation describes what a request does in a protocol that the mesh inspects. An empty field means that the
@@ -58,6 +64,9 @@ type Decision struct {
 	// OtherRegion is the application's region, if the proxy there denies a request that the first proxy allows.
 	// A Set never sets it.
 	OtherRegion string `json:"other_region,omitempty"`
+	// UnknownAddress is set if the request might be allowed, were the client's address not hidden by an
+	// untrusted proxy.
+	UnknownAddress bool `json:"-"`
 	// Refused is set if no allow rule could help, because the request is incomplete or its route cannot serve
 	// it.
 	Refused bool `json:"-"`

@@ -92,6 +92,7 @@ const (
 	DetailCause         = "cause"
 	DetailGroupsUnknown = "groups_unknown"
 	DetailGroupsCause   = "groups_cause"
+	DetailForwardedFor  = "forwarded_for"
 )
 
 // RefusalCause returns the cause for a request that was refused with this HTTP status before any rule was

@@ -23,7 +23,7 @@ const (
 	WarnRouteNoProvider       = "route_no_provider"      // a route requires sign-in but has no identity provider
 	WarnRouteNoProxy          = "route_no_proxy"         // a route needs a proxy that is missing or down
 	WarnRouteSecret           = "route_secret"           // a route needs a secret that is missing or unusable
-	WarnRuleForwarder         = "rule_forwarder"         // an IP rule matches an untrusted load balancer
+	WarnRuleForwarder         = "rule_forwarder"         // an untrusted balancer hides clients from IP rules
 	WarnRuleMisspelledGroup   = "rule_misspelled_group"  // a route allows only groups that look misspelled
 	WarnUpstreamDown          = "upstream_down"          // an upstream is unreachable or fails its health check
 	WarnUpstreamLogin         = "upstream_login"         // an upstream refuses the mesh's login

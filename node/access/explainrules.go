@@ -82,7 +82,7 @@ func actual(topics []policy.Topic, r *policy.Request, u *user) string {
 		text := map[policy.Topic]string{
 			policy.AboutUser: cmp.Or(u.Email, u.Subject), policy.AboutGroups: "groups " + u.groupsText(),
 			policy.AboutMethod: r.Method, policy.AboutHost: r.Host, policy.AboutPath: r.Path,
-			policy.AboutAddress: r.SourceIP.String(), policy.AboutRegion: r.Region,
+			policy.AboutAddress: addressText(r), policy.AboutRegion: r.Region,
 			policy.AboutSignIn:  "signed in " + u.signInText(),
 			policy.AboutView:    "a view that is " + r.KeyringAge.String() + " old",
 			policy.AboutTime:    r.Now.UTC().Format("Monday, ") + phrase.Time(r.Now),
@@ -141,4 +141,12 @@ func (a *evaluator) advice(v *verdict, checks []policy.Check) (out []string) {
 		out = append(out, "The contact for "+route.Called()+" is "+route.Contact+".")
 	}
 	return out
+}
+
+// addressText describes where a request came from.
+func addressText(r *policy.Request) string {
+	if r.Forwarding.Present() {
+		return r.SourceIP.String() + " (not in trusted_proxies), forwarding for " + r.Forwarding.String()
+	}
+	return r.SourceIP.String()
 }

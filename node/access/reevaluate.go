@@ -33,6 +33,9 @@ func requestOf(r *audit.Record) policy.Request {
 	out := policy.Request{Anonymous: r.Actor.Subject == "", Method: r.Method, Host: r.Host, Path: r.Path,
 		Region: r.Region, Now: r.Time, KeyringAge: viewAge(r), Operation: operationOf(r)}
 	out.SourceIP, _ = netip.ParseAddr(r.SourceIP) // policies refuse a request with no IP
+	if chain := r.Detail[diag.DetailForwardedFor]; chain != "" {
+		out.Forwarding.XForwardedFor = []string{chain}
+	}
 	if host, port, ok := strings.Cut(r.Host, ":"); ok && r.Method == http.MethodConnect {
 		out.Host, out.Path = host, resource.TunnelPrefix+port
 	}

@@ -47,6 +47,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/ratelimit"
 	"github.com/iapmesh/iapmesh/internal/retrylog"
 	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/internal/wire/forwarded"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/internal/signin/grace"
 	"github.com/iapmesh/iapmesh/node/internal/signin/idpclient"
@@ -160,6 +161,8 @@ type Config struct {
 	Documents *http.Client
 
 	ClientIP func(*http.Request, *state.View) netip.Addr // defaults to the connection's peer address
+	// Forwarding returns the forwarding headers that the ClientIP sent, for predicting access. It is optional.
+	Forwarding func(*http.Request, *state.View) forwarded.Headers
 	// Age returns the age of the view, for the portal's policy decisions. If it is nil, the age is unknown.
 	Age func() (time.Duration, bool)
 	// LeaderSilence returns how long this node has been without a leader. The default is Age.
@@ -237,7 +240,8 @@ func New(cfg Config) (*Login, error) {
 
 	l.env = &web.Env{Node: cfg.Node, Region: cfg.Region, Views: cfg.Views, Verifier: cfg.Verifier,
 		Providers: l.client, AuditLog: cfg.AuditLog, Refusals: cfg.Refusals, ClientIP: cfg.ClientIP, Age: cfg.Age,
-		Logger: cfg.Logger, Now: cfg.Now, BeginSignIn: l.beginSignIn}
+		Forwarding: cfg.Forwarding,
+		Logger:     cfg.Logger, Now: cfg.Now, BeginSignIn: l.beginSignIn}
 	l.mcp = mcpauth.New(mcpauth.Config{Grants: cfg.Grants, Consents: cfg.Consents, Outbox: cfg.Outbox,
 		Documents: cfg.Documents, Mint: l.mint, AwaitLeader: l.awaitLeader})
 	return l, nil

@@ -78,6 +78,8 @@ func (x *exchange) notAdmitted(err error) {
 	switch {
 	case errors.Is(err, gate.ErrAnonymous) && x.cameBack():
 		x.refuse(loopDetected)
+	case errors.Is(err, gate.ErrUnknownAddress):
+		x.refuseAnonymous(err)
 	case errors.Is(err, gate.ErrAnonymous):
 		x.askToSignIn()
 	case rateErr != nil:
@@ -107,6 +109,7 @@ func (x *exchange) notAdmitted(err error) {
 	case own != nil:
 		x.refuse(own.answer)
 	default:
+		x.unknownAddress = x.denial.UnknownAddress
 		x.refuse(denied)
 	}
 }

@@ -311,6 +311,10 @@ func (x *exchange) writeAnswer(a answer) {
 		}
 	}
 
+	if x.unknownAddress {
+		a.text = strings.TrimSpace(a.text + " " + unknownAddressText)
+	}
+
 	signIn := ""
 	if a.status == http.StatusUnauthorized {
 		signIn = "https://" + x.in.Host + ownPrefix + "sign_in"

@@ -6,6 +6,7 @@ import (
 	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/wire/forwarded"
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
@@ -82,7 +83,7 @@ func (x *exchange) decideOn(d description) error {
 			"docs/ingress.md shows how")
 	}
 
-	if _, err := forwardedAddr(lastHop(h)); err != nil {
+	if _, err := forwarded.ParseAddr(lastHop(h)); err != nil {
 		return fault.New(fault.Invalid, "X-Forwarded-For: the ingress must send the address of the user")
 	}
 

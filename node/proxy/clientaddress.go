@@ -1,12 +1,28 @@
 package proxy
 
 import (
+	"fmt"
 	"net/http"
 	"net/netip"
 	"strings"
 
+	"github.com/iapmesh/iapmesh/internal/wire/forwarded"
 	"github.com/iapmesh/iapmesh/node/internal/proxying/clientaddr"
 )
+
+// unknownAddressText explains a denial that an untrusted load balancer may have caused.
+const unknownAddressText = "Access depends on your IP address, which a proxy or load balancer hides. " +
+	"For the administrator: add the load balancer to trusted_proxies in Settings."
+
+// refuseAnonymous answers an anonymous request that might be allowed if the client's address were known.
+func (x *exchange) refuseAnonymous(err error) {
+	x.unknownAddress = true
+	if len(x.req.Route.IdentityProviders) > 0 {
+		x.askToSignIn()
+		return
+	}
+	x.refuse(denied.after(fmt.Errorf("%w: %s is not in trusted_proxies", err, x.source.client)))
+}
 
 // noteForwarder remembers an untrusted peer that sends X-Forwarded-For. It skips requests from other regions,
 // which were checked where they first arrived. It also skips requests with headerHops, which come from an
@@ -39,7 +55,7 @@ func (x *exchange) serveClientAddress() {
 
 	peer, _ := netip.ParseAddrPort(x.in.RemoteAddr) // x.source has the address but not the port
 	first, _, _ := strings.Cut(h.Get("X-Forwarded-For"), ",")
-	origin, _ := forwardedAddr(first) // zero if there is none
+	origin, _ := forwarded.ParseAddr(first) // zero if there is none
 
 	x.writeJSON(http.StatusOK, "application/json", clientaddr.Seen{
 		Peer: netip.AddrPortFrom(x.source.peer, peer.Port()), Client: x.source.client, Trusted: x.source.trusted,

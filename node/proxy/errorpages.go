@@ -75,7 +75,7 @@ func (x *exchange) fillDenied(m *page.Message, text string) {
 	}
 	m.Text = []string{strings.TrimSpace(who + " " + x.req.Route.ForWhom())}
 	m.Contact = x.req.View.Config.ContactOf(x.req.Route)
-	if text != denied.text { // the user's groups are unknown
+	if text != denied.text { // the user's groups or address are unknown
 		m.Text = append(m.Text, text)
 	}
 	m.Links = []page.Link{

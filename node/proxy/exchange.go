@@ -50,6 +50,8 @@ type exchange struct {
 	quota  *gate.Quota  // nil for plain HTTP, or before the request reaches the gate
 	permit *gate.Permit // nil unless the request was allowed
 	denial *gate.Denial // nil unless the request was denied
+	// unknownAddress is set if the request was denied, but might be allowed if the client's address were known.
+	unknownAddress bool
 
 	slot shed.Slot // held while the request waits for its upstream
 	hops string    // the value of headerHops for the upstream
@@ -208,7 +210,7 @@ func (x *exchange) setView(view *state.View) {
 
 func (x *exchange) setSource(trusted []netip.Prefix) {
 	x.source = sourceOf(x.in, trusted)
-	x.req.Caller.Source = x.source.client
+	x.req.Caller.Source, x.req.Caller.Forwarding = x.source.client, x.source.forwarding
 }
 
 func (x *exchange) setRoute(r *resource.Route) { x.req.Route, x.route = r, x.plan.routes[r] }

@@ -103,11 +103,10 @@ func (x *exchange) forNode(r *http.Request) *http.Request {
 	if x.program != nil { // the header may be hop-by-hop, but the other node must also verify the token
 		h[x.program.Header] = x.in.Header[x.program.Header]
 	}
-	if chain := x.in.Header["X-Forwarded-For"]; len(chain) > 0 {
-		h["X-Forwarded-For"] = chain
-	}
-	if hops := x.in.Header[headerHops]; len(hops) > 0 { // even if Connection lists it
-		h[headerHops] = hops
+	for _, name := range [...]string{"X-Forwarded-For", "Forwarded", headerHops} {
+		if lines := x.in.Header[name]; len(lines) > 0 { // even if Connection lists it
+			h[name] = lines
+		}
 	}
 	if h["User-Agent"] == nil {
 		h["User-Agent"] = []string{""} // otherwise net/http sends its default

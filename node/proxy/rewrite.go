@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/target"
+	"github.com/iapmesh/iapmesh/internal/wire/forwarded"
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
@@ -119,7 +120,7 @@ func (x *exchange) setForwarded(set func(name, value string), chain string) {
 	set("X-Forwarded-Host", host)
 	set("X-Forwarded-Proto", scheme)
 	set("X-Forwarded-Port", cmp.Or((&url.URL{Host: host}).Port(), usualPort(scheme)))
-	set("Forwarded", forwarded(chain, host, scheme))
+	set("Forwarded", forwardedHeader(chain, host, scheme))
 	// Tell the application which prefix to prepend to the paths that it receives.
 	from, to := target.Prefixes(x.req.Route)
 	if prefix, ok := strings.CutSuffix(from, to); ok && prefix != "" && from != to && !x.isAuthCheck() {
@@ -129,18 +130,18 @@ func (x *exchange) setForwarded(set func(name, value string), chain string) {
 	}
 }
 
-// forwarded returns the RFC 7239 Forwarded header that is equivalent to X-Forwarded-For, -Host and -Proto.
-// Only the last element has a host and a scheme, because some applications read their first occurrence and
-// others their last. A host with a port is omitted, because it needs quotes, which code-server treats as part
-// of the host.
-func forwarded(chain, host, scheme string) string {
+// forwardedHeader returns the RFC 7239 Forwarded header that is equivalent to X-Forwarded-For, -Host and
+// -Proto. Only the last element has a host and a scheme, because some applications read their first
+// occurrence and others their last. A host with a port is omitted, because it needs quotes, which code-server
+// treats as part of the host.
+func forwardedHeader(chain, host, scheme string) string {
 	b := make([]byte, 0, 128)
 	for from := range strings.SplitSeq(chain, ",") {
 		if len(b) > 0 {
 			b = append(b, ", "...)
 		}
 		b = append(b, "for="...)
-		switch addr, err := forwardedAddr(from); {
+		switch addr, err := forwarded.ParseAddr(from); {
 		case err != nil:
 			b = append(b, "unknown"...)
 		case addr.Is4():

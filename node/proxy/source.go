@@ -5,6 +5,7 @@ import (
 	"net/netip"
 	"strings"
 
+	"github.com/iapmesh/iapmesh/internal/wire/forwarded"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 )
@@ -15,6 +16,8 @@ type source struct {
 	peer    netip.Addr // the connection's remote address
 	text    string     // peer formatted as a string
 	trusted bool       // the peer is in Settings.trusted_proxies or Settings.ingresses
+	// forwarding holds the forwarding headers that client sent, which no trusted proxy vouches for.
+	forwarding forwarded.Headers
 }
 
 // sourceOf determines the source of r. If the peer is a trusted proxy, the client is the rightmost address in
@@ -33,45 +36,32 @@ func sourceOf(r *http.Request, trusted []netip.Prefix) source {
 		s.text = s.peer.String()
 	}
 
-	if !within(trusted, s.peer) {
-		return s
-	}
-
-	s.trusted = true
-	lines := r.Header["X-Forwarded-For"]
-	for i := len(lines) - 1; i >= 0; i-- {
-		parts := strings.Split(lines[i], ",")
-		for j := len(parts) - 1; j >= 0; j-- {
-			addr, err := forwardedAddr(parts[j])
-			if err != nil {
-				// Stop at an invalid entry. The trusted proxy could not parse it either, so it identifies no client.
-				return s
-			}
-			s.client = addr.Unmap().WithZone("")
-			if !within(trusted, s.client) {
-				return s
-			}
-		}
+	s.forwarding = forwarded.Headers{XForwardedFor: r.Header["X-Forwarded-For"],
+		Forwarded: r.Header["Forwarded"]}
+	s.trusted = within(trusted, s.peer)
+	if s.trusted && len(s.forwarding.XForwardedFor) > 0 {
+		s.followChain(trusted)
 	}
 	return s
 }
 
-// forwardedAddr parses an element of X-Forwarded-For. The address may be in brackets or have a port, as Azure
-// sends it.
-func forwardedAddr(text string) (netip.Addr, error) {
-	text = strings.TrimSpace(text)
-	if addr, err := netip.ParseAddr(text); err == nil {
-		return addr, nil
-	}
-	if at, err := netip.ParseAddrPort(text); err == nil {
-		return at.Addr(), nil
-	}
-	if inside, ok := strings.CutPrefix(text, "["); ok {
-		if inside, ok = strings.CutSuffix(inside, "]"); ok && strings.Contains(inside, ":") {
-			text = inside
+// followChain moves the client leftward through X-Forwarded-For, for as long as it is a trusted proxy. The
+// entries that remain are the ones that the client sent.
+func (s *source) followChain(trusted []netip.Prefix) {
+	chain := strings.Split(strings.Join(s.forwarding.XForwardedFor, ","), ",")
+	for len(chain) > 0 {
+		// Stop at an invalid entry, which identifies no client. Skip a repetition of the client, which nginx
+		// adds if its realip module is on.
+		addr, err := forwarded.ParseAddr(chain[len(chain)-1])
+		addr = addr.Unmap().WithZone("")
+		if err != nil || addr != s.client && !within(trusted, s.client) {
+			break
 		}
+		s.client, chain = addr, chain[:len(chain)-1]
 	}
-	return netip.ParseAddr(text)
+
+	// Ignore Forwarded, because a trusted proxy may have written it.
+	s.forwarding = forwarded.Headers{XForwardedFor: chain}
 }
 
 func within(prefixes []netip.Prefix, a netip.Addr) bool {
@@ -99,6 +89,11 @@ func ClientIP(r *http.Request, view *state.View) netip.Addr {
 		return sourceOf(r, nil).client
 	}
 	return sourceOf(r, trustedBy(view.Config)).client
+}
+
+// Forwarding returns the forwarding headers that the address of ClientIP sent. See policy.Request.
+func Forwarding(r *http.Request, view *state.View) forwarded.Headers {
+	return sourceOf(r, trustedBy(view.Config)).forwarding
 }
 
 func trustedBy(c *resource.Configuration) []netip.Prefix {

@@ -83,7 +83,7 @@ func (p *Proxy) Warnings() (out []*iapmeshv1.Warning) {
 		out = append(out, w)
 	}
 
-	out = append(out, clientaddr.RuleWarnings(view.Config.Routes, p.UntrustedForwarders())...)
+	out = append(out, clientaddr.RuleWarnings(view.Config, p.UntrustedForwarders())...)
 	return append(out, p.loadWarnings(now)...)
 }
 

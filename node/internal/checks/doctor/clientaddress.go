@@ -11,6 +11,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/internal/wire/forwarded"
 	"github.com/iapmesh/iapmesh/node/internal/proxying/clientaddr"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -86,9 +87,9 @@ func judgeClientAddress(
 	// port.
 	samePort := seen.Peer.Port() == local.Port()
 	switch {
-	case samePort && !clientaddr.IsInternal(peer):
+	case samePort && !forwarded.IsInternal(peer):
 		return area.OK(object, "the proxy sees the node's public address after NAT")
-	case !samePort && (peer == local.Addr() || peer == dialed && clientaddr.IsInternal(peer)):
+	case !samePort && (peer == local.Addr() || peer == dialed && forwarded.IsInternal(peer)):
 		cause := fmt.Sprintf("a load balancer at %s hides the client address%s", peer, sharedAddress)
 		if seen.Trusted {
 			cause += ". It is in trusted_proxies but sets no X-Forwarded-For, so users can forge that header"

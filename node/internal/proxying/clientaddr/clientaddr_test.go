@@ -9,10 +9,10 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/internal/proxying/clientaddr"
 	"github.com/iapmesh/iapmesh/node/resource"
-	"github.com/iapmesh/iapmesh/policy"
 )
 
 func keyOf(seed string) ed25519.PrivateKey {
@@ -92,13 +92,19 @@ func TestNoteDoesNotAllocate(t *testing.T) {
 	}
 }
 
-func TestWarnsWhenIPRuleMatchesUntrustedForwarder(t *testing.T) {
+func TestWarnsWhenForwarderHidesClientsFromIPRule(t *testing.T) {
 	t.Parallel()
 	forwarders := []netip.Addr{netip.MustParseAddr("10.1.0.9")}
-	for ips, want := range map[string]int{"10.1.0.0/16": 1, "10.1.0.9": 1, "10.2.0.0/16": 0, "0.0.0.0/0": 0} {
-		routes := []*resource.Route{{Name: "wiki", Allow: []policy.Item{{IPs: []string{ips}}}}}
-		if got := clientaddr.RuleWarnings(routes, forwarders); len(got) != want {
-			t.Errorf("rule with ips %s: warnings = %v, want %d", ips, got, want)
+	for rules, want := range map[string]int{
+		"allow: [{anyone: true, ips: [10.1.0.0/16]}]":                       1,
+		"allow: [{anyone: true}], deny: [{anyone: true, ips: [192.0.2.7]}]": 1,
+		"allow: [{anyone: true}]":                                           0,
+	} {
+		route := "{kind: Route, name: wiki, hosts: [wiki.example.com], answer: {status: 204}, " + rules + "}"
+		config := must.Get(resource.Compile(must.Get(resource.Parse("mesh.yaml", []byte(route))), []string{"eu"}))
+
+		if got := clientaddr.RuleWarnings(config, forwarders); len(got) != want {
+			t.Errorf("route with %s: warnings = %v, want %d", rules, got, want)
 		}
 	}
 }

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/diag"
+	"github.com/iapmesh/iapmesh/internal/wire/forwarded"
 	"github.com/iapmesh/iapmesh/node/resource"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -46,7 +47,7 @@ func (f *forwarder) isRecent(now time.Time) bool {
 
 // Note counts a request. It takes no lock, and allocates only for a new peer.
 func (t *Forwarders) Note(peer netip.Addr, now time.Time) {
-	if !IsInternal(peer) {
+	if !forwarded.IsInternal(peer) {
 		return
 	}
 
@@ -90,44 +91,25 @@ func (t *Forwarders) List(trusted []netip.Prefix, now time.Time) (out []netip.Ad
 	return slices.Compact(out)
 }
 
-// RuleWarnings returns warnings for up to listedRoutes routes whose allow rules include a forwarder's address
-// in ips. Such a rule admits every client that comes through that load balancer.
-func RuleWarnings(routes []*resource.Route, forwarders []netip.Addr) (out []*iapmeshv1.Warning) {
+// RuleWarnings returns warnings for up to listedRoutes routes whose rules test the client's address. These
+// rules fail closed for every client that comes through one of the forwarders.
+func RuleWarnings(config *resource.Configuration, forwarders []netip.Addr) (out []*iapmeshv1.Warning) {
 	if len(forwarders) == 0 {
 		return nil
 	}
 
-	for _, r := range routes {
-		item, address := matchingAllow(r, forwarders)
-		if item < 0 {
+	for _, r := range config.Routes {
+		if !config.Policy.ReadsSourceIP(r.Name) {
 			continue
 		}
+
 		out = append(out, &iapmeshv1.Warning{Kind: iapmeshv1.WarningKind_WARNING_KIND_RULE,
 			Subject: r.Ref().String(), Code: diag.WarnRuleForwarder,
-			Text: fmt.Sprintf("%s: allow[%d].ips matches every request that comes through %s, which sends "+
-				"X-Forwarded-For but is not trusted: %s", r.Ref(), item, address, Remedy)})
+			Text: fmt.Sprintf("%s: IP rules deny the requests that come through %s, which sends "+
+				"X-Forwarded-For but is not trusted: %s", r.Ref(), forwarders[0], Remedy)})
 		if len(out) == listedRoutes {
 			break
 		}
 	}
 	return out
-}
-
-// matchingAllow returns the index of the first allow rule whose ips contain one of the addresses, or -1.
-func matchingAllow(r *resource.Route, addresses []netip.Addr) (int, netip.Addr) {
-	for i := range r.Allow {
-		for _, text := range r.Allow[i].IPs {
-			network, err := netip.ParsePrefix(text)
-			if err != nil {
-				single, _ := netip.ParseAddr(text) // validated when the route was applied
-				network = netip.PrefixFrom(single, single.BitLen())
-			}
-
-			found := slices.IndexFunc(addresses, network.Contains)
-			if found >= 0 && network.Bits() > 0 { // 0.0.0.0/0 intentionally matches every client
-				return i, addresses[found]
-			}
-		}
-	}
-	return -1, netip.Addr{}
 }

@@ -72,10 +72,3 @@ func Verify(token string, nodes *keyring.Snapshot, now time.Time) bool {
 	signature, err := base64.RawURLEncoding.DecodeString(parts[2])
 	return err == nil && ed25519.Verify(n.PublicKey, signedPart(parts[0]+"."+parts[1]), signature)
 }
-
-// IsInternal reports whether an address cannot be the source of a connection from the internet.
-func IsInternal(a netip.Addr) bool {
-	// RFC 6598, also used by cloud providers.
-	shared := netip.PrefixFrom(netip.AddrFrom4([4]byte{100, 64, 0, 0}), 10)
-	return a.IsPrivate() || a.IsLoopback() || a.IsLinkLocalUnicast() || shared.Contains(a)
-}

@@ -56,7 +56,8 @@ func (g *Gate) decideWith(
 	v := verdict{age: age}
 	q := policy.Request{
 		Anonymous: who == nil, Route: route.Name, Method: r.Method, Host: r.Host, Operation: r.Op,
-		SourceIP: r.Caller.Source, Region: g.cfg.Region, Now: now, KeyringAge: age,
+		SourceIP: r.Caller.Source, Forwarding: r.Caller.Forwarding, Region: g.cfg.Region, Now: now,
+		KeyringAge: age,
 	}
 	if who != nil {
 		q.Principal, v.held = who.Identity, held

@@ -20,6 +20,7 @@ package gate
 import (
 	"context"
 	"errors"
+	"fmt"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -128,7 +129,9 @@ type Denial struct {
 	// request was sent to a path that is not an MCP endpoint, and a tool rule would otherwise have allowed
 	// it.
 	Endpoints string
-	cause     error
+	// UnknownAddress is set if the request might be allowed, were the client's address known.
+	UnknownAddress bool
+	cause          error
 	trail
 }
 
@@ -145,7 +148,7 @@ func (g *Gate) Admit(ctx context.Context, r *Request) (*Permit, error) {
 	if r.Caller.Session == nil && errors.Is(v.err, ErrDenied) {
 		foreign := r.Caller.Foreign
 		if foreign == nil || len(r.Route.IdentityProviders) == 0 {
-			return nil, ErrAnonymous
+			return nil, v.anonymous()
 		}
 		v.err = ErrOtherProvider
 		v.Reason = "the session is of identity provider " + foreign.Identity.Provider() +
@@ -186,6 +189,18 @@ func (g *Gate) Admit(ctx context.Context, r *Request) (*Permit, error) {
 	return p, nil
 }
 
+// ErrUnknownAddress is an ErrAnonymous for a caller who might need no sign-in, were the client's address
+// known.
+var ErrUnknownAddress = fmt.Errorf("%w, and the client's address is not known", ErrAnonymous)
+
+// anonymous returns the error for an anonymous caller whom the policies deny.
+func (v *verdict) anonymous() error {
+	if v.UnknownAddress {
+		return ErrUnknownAddress
+	}
+	return ErrAnonymous
+}
+
 // deny records a denial, and returns it when the record is on disk.
 func (g *Gate) deny(r *Request, v *verdict, now time.Time) error {
 	if v.needsGroups(r.Host, r.Caller.Session, r.View, r.Route, now) {
@@ -207,7 +222,8 @@ func (g *Gate) deny(r *Request, v *verdict, now time.Time) error {
 	if v.nearest != "" {
 		v.Reason += "; " + v.nearest + " would allow it " + v.missing
 	}
-	d := &Denial{Reason: v.Reason, Endpoints: v.endpoints, StepUps: stepUps, cause: v.err}
+	d := &Denial{Reason: v.Reason, Endpoints: v.endpoints, StepUps: stepUps, cause: v.err,
+		UnknownAddress: v.UnknownAddress}
 	d.Ask = g.suggestGroup(r, v, len(d.StepUps) == 0, now)
 	d.begin(g, r, v, now)
 	if err := d.checkShare(); err != nil {

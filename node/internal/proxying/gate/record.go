@@ -64,6 +64,10 @@ func (g *Gate) describe(rec *audit.Record, r *Request, decision string, now time
 	}
 
 	rec.Manifest, rec.Revision = g.manifestOf(r.View.Config), audit.Revision(r.View.Revision)
+	if r.Caller.Forwarding.Present() && r.View.Config.Policy.ReadsSourceIP(rec.Route) {
+		addDetail(rec, diag.DetailForwardedFor, r.Caller.Forwarding.String())
+	}
+
 	s := r.Caller.Session
 	if s == nil && decision == audit.Deny {
 		s = r.Caller.Foreign

@@ -6,6 +6,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/target"
+	"github.com/iapmesh/iapmesh/internal/wire/forwarded"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/service"
@@ -23,6 +24,8 @@ type Caller struct {
 	Barred  error         // why the service's key does not allow the call; nil if it does
 	Source  netip.Addr    // the caller's address, as far as it can be trusted
 	Via     *keyring.Node // the relaying node in another region; nil for a direct request
+	// Forwarding holds the forwarding headers that Source sent. See policy.Request.
+	Forwarding forwarded.Headers
 }
 
 // MethodConnect is the Method of a request for a TCP application. The request's Path is the route's path.

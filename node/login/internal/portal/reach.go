@@ -30,6 +30,9 @@ func (h *handler) requestOf(a application, s *session.Session, extraGroups ...st
 		Principal: s.Identity, Method: http.MethodGet, Host: a.at.Host,
 		SourceIP: h.ClientIP(h.HTTP, h.View), Region: h.Region, Now: h.Now(), KeyringAge: age,
 	}
+	if h.Forwarding != nil {
+		r.Forwarding = h.Forwarding(h.HTTP, h.View)
+	}
 	r.Principal.Temporary = append(h.View.Memberships(&s.Identity, r.Now).Groups(), extraGroups...)
 	if a.TCPPort() != "" {
 		r.Method = http.MethodConnect

@@ -19,6 +19,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/internal/wire/forwarded"
 	"github.com/iapmesh/iapmesh/node/internal/signin/idpclient"
 	"github.com/iapmesh/iapmesh/node/page"
 	"github.com/iapmesh/iapmesh/node/resource"
@@ -48,10 +49,11 @@ type Env struct {
 	Refusals interface {
 		Record(source netip.Addr, r *audit.Record)
 	}
-	ClientIP func(*http.Request, *state.View) netip.Addr
-	Age      func() (time.Duration, bool)
-	Logger   *slog.Logger
-	Now      func() time.Time
+	ClientIP   func(*http.Request, *state.View) netip.Addr
+	Forwarding func(*http.Request, *state.View) forwarded.Headers
+	Age        func() (time.Duration, bool)
+	Logger     *slog.Logger
+	Now        func() time.Time
 
 	// BeginSignIn redirects the browser to sign in, and afterwards to returnTo, a page on the sign-in host. If
 	// AccountOther is true, the user signs in again even if they have a session.
