@@ -57,6 +57,10 @@ func AdviceAbout(w *iapmeshv1.Warning) Advice {
 		a.Title = "%s was removed, but is still running"
 		a.Meaning = "It cannot reach a control node to learn of its removal, so it may still serve revoked users."
 		a.Do = "stop its process or machine, or run the command in the warning."
+	case w.Code == diag.WarnRouteNoProxy && w.Kind == iapmeshv1.WarningKind_WARNING_KIND_UPSTREAM:
+		a.Title = "Some upstreams of route %s have no proxy"
+		a.Meaning = "The route's other upstreams serve its users."
+		a.Do = "add a proxy to the region. If every proxy can reach these upstreams, remove their region instead."
 	case w.Code == diag.WarnDuplicateAddress:
 		a.Title = "Nodes in %s advertise the same address"
 		a.Meaning = "Connections that are meant for one of these nodes go to another, and fail."

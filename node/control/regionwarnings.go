@@ -41,12 +41,8 @@ func regionWarnings(
 			}
 
 			known = append(known, u.Region) // one warning for each region
-			effect := "proxies in other regions connect to its upstreams directly"
-			if next.DelegatedZones[r.Zone] != nil {
-				effect = "its upstreams there are unreachable until a proxy joins"
-			}
-			text := fmt.Sprintf("Route %s: no node is in region %s, so %s. Known regions: %s", r.Name, u.Region,
-				effect, phrase.Clip(strings.Join(have, ", "), 200))
+			text := fmt.Sprintf("Route %s: no node is in region %s, so its upstreams there are unreachable until "+
+				"a proxy joins. Known regions: %s", r.Name, u.Region, phrase.Clip(strings.Join(have, ", "), 200))
 			byRegion[u.Region] = finding.New(diag.FindingUnknownRegion, text, route, diag.Region.Ref(u.Region))
 			out = append(out, byRegion[u.Region])
 		}

@@ -79,16 +79,20 @@ func TestUpstreamWarningNamesRegionWithoutProxyOrAffectedRoutes(t *testing.T) {
 	const upstream = iapmeshv1.WarningKind_WARNING_KIND_UPSTREAM
 	w := startRegions(t)
 	near, far := w.proxyIn("eu-west", "near"), w.proxyIn("us-east", "far")
-	w.applies(strings.Replace(restoredYAML, `:1"}]`, `:1", region: us-east}, {url: "unix:/a", region: us-eest}]`, 1) +
-		"---\n{kind: Route, name: wiki, hosts: [wiki.example.com], upstreams: [{url: 'unix:/b', region: us-east}]}")
+	routes := strings.Replace(restoredYAML, `:1"}]`,
+		`:1", region: us-east}, {url: "unix:/a", region: us-eest}]`, 1) +
+		"---\n{kind: Route, name: wiki, hosts: [wiki.example.com], upstreams: [{url: 'unix:/b', region: us-east}]}"
+	w.applies(routes)
 	fails := func(url string) {
 		w.Reports.Set(near.id(), &iapmeshv1.NodeReport{
 			FailingUpstreams: []*iapmeshv1.FailingUpstream{{Route: "echo", Upstream: url, Error: "timeout"}}})
 	}
 	w.allNodesReport()
 
-	fails("unix:/a")
-	w.wantWarning("a misspelt region", upstream, "timeout. Its region us-eest has no proxy")
+	w.wantWarning("a misspelt region", upstream, "no proxy in region us-eest serves route echo")
+
+	w.applies(strings.Replace(routes, "us-eest", "eu-west", 1))
+	w.allNodesReport()
 	fails("node://far")
 	w.wantWarning("a proxy that runs", upstream, "timeout. This proxy serves routes echo, wiki")
 

@@ -145,14 +145,13 @@ func groupsLacking(s *keyring.Snapshot, d resource.Document, name string, have [
 		return []string{keyring.GroupProxies}
 	}
 
-	hasProxy := (&state.View{Keyring: s}).ProxyRegions()
 	role := slices.Contains(slices.Collect(maps.Values(route.AccountSecrets())), name)
 	forAll := role || slices.Contains(slices.Collect(maps.Values(route.SecretHeaders)), name)
 	for group, n := range proxyGroups(s) {
 		if route.Selected(n.RouteSelector) && !slices.Contains(have, group) && (n.Private || role || !shared) &&
 			slices.ContainsFunc(route.Upstreams, func(u resource.Upstream) bool {
 				return (forAll || u.ClientCertificate.Secret == name) &&
-					(u.Region == n.Region || !hasProxy[u.Region] && !n.Private)
+					(u.Region == n.Region || u.Region == "" && !n.Private)
 			}) {
 			groups, private = append(groups, group), private || n.Private
 		}

@@ -450,7 +450,7 @@ func TestNearestUpstreamIsPreferred(t *testing.T) {
 	}))
 	t.Cleanup(farther.Close)
 
-	mesh := newTestMesh(t, options{routes: strings.ReplaceAll(`---
+	mesh := newFarMesh(t, options{routes: strings.ReplaceAll(`---
 kind: Route
 name: near
 hosts: [near.example.com]
@@ -474,7 +474,7 @@ name: local
 hosts: [local.example.com]
 upstreams: [{url: "http://app.localhost:PORT"}]
 allow: [{anyone: true}]
-`, "FARTHER", farther.URL)})
+`, "FARTHER", farther.URL)}, "us")
 
 	for _, host := range []string{"near.example.com", "anywhere.example.com", "far.example.com",
 		"local.example.com"} {

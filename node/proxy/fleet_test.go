@@ -83,11 +83,11 @@ func (mesh fleetMesh) open(server string, cookie *http.Cookie, account string) (
 
 func TestFleetRouteConnectsOnlyToAllowedServers(t *testing.T) {
 	t.Parallel()
-	const denied, unknown = "denied", "no_such_server"
+	const denied, unknown, noProxy = "denied", "no_such_server", "upstream_unreachable"
 	for servers, want := range map[string]map[string]string{
 		fleetServer("web-1", "eu-west") + fleetServer("web-2", "us-east") + fleetServer("web-3", "ap-south") +
 			fleetServer("db-1", "eu-west"): {"web-1": "eu ssh://web-1", "web-2": "us ssh://web-2",
-			"web-3": "eu ssh://web-3", "db-1": denied, "db-2": denied, "web-4": unknown},
+			"web-3": noProxy, "db-1": denied, "db-2": denied, "web-4": unknown},
 		fleetServer("*", "us-east"): {"web-7": "us ssh://web-7", "WEB-8": "us ssh://web-8", "db-1": denied, "web-": unknown},
 		fleetServer("*", ""):        {"web-7": "eu ssh://web-7"},
 	} {
@@ -105,7 +105,7 @@ func TestFleetRouteConnectsOnlyToAllowedServers(t *testing.T) {
 				Principal: identity.Identity{Subject: "okta/00u1", Groups: []string{"okta/finance"}}, Now: mesh.now,
 				Host: strings.ToLower(server) + ".ssh.example.com", SourceIP: netip.MustParseAddr("127.0.0.1")},
 				resource.TunnelPrefix+mesh.port, nil)
-			if err != nil || predicted.Allow != (ws != nil) {
+			if err != nil || predicted.Allow != (ws != nil || got == noProxy) {
 				t.Errorf("server %s: Predict = %+v, %v, want it to agree with the proxy's decision", server, predicted, err)
 			}
 			if dials := mesh.dials.Swap(0); got != want || dials != wantDials {

@@ -220,7 +220,7 @@ func (x *exchange) stream(client, server net.Conn) *gateway.Stream {
 			x.p.observeFleetLogin(x.req.Route.Name, serverLogin{policy.ServerOf(x.req.Host), account}, worked, risk)
 		}
 	} else {
-		s.Upstream = x.p.upstreamNamed(x.plan, x.req.Route, x.upstream.Name)
+		s.Upstream = x.p.upstreamNamed(x.req.Route, x.upstream.Name)
 	}
 
 	if !s.Upstream.Plaintext {
@@ -235,17 +235,13 @@ func (x *exchange) stream(client, server net.Conn) *gateway.Stream {
 
 // upstreamNamed returns the upstream of r with the given name. It takes the region into account, because
 // regions may have different servers at the same address.
-func (p *Proxy) upstreamNamed(n *plan, r *resource.Route, name string) (found resource.Upstream) {
+func (p *Proxy) upstreamNamed(r *resource.Route, name string) resource.Upstream {
 	for _, u := range r.Upstreams {
-		switch {
-		case upstreamName(u.URL) != name:
-		case u.Region == "" || u.Region == p.cfg.Region:
+		if upstreamName(u.URL) == name && (u.Region == "" || u.Region == p.cfg.Region) {
 			return u
-		case !n.relayed[u.Region]:
-			found = u
 		}
 	}
-	return found
+	return resource.Upstream{}
 }
 
 var errNoSecret = fault.New(fault.Unavailable, "cannot read a secret")
@@ -283,6 +279,8 @@ func (x *exchange) refusalLine(err error) string {
 		text = staleGroupsAdvice + x.in.Host
 	case errors.Is(err, gate.ErrStale):
 		text = stale.text
+	case denial != nil && denial.UnknownAddress:
+		text = "You may not use this account. " + unknownAddressText
 	case denial != nil, cause == nil && errors.Is(err, gate.ErrDenied):
 		text = "You may not use this account. To get access, ask " +
 			strings.TrimRight(x.req.View.Config.ContactOf(x.req.Route), ". ") + "."

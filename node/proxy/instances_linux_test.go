@@ -117,8 +117,7 @@ func (i *instance) kill() {
 	_ = i.Wait()
 }
 
-// A GET request must never fail as long as one instance is alive in any region, whatever happens to the
-// others.
+// A GET request must never fail as long as one instance is alive, whatever happens to the others.
 func TestReadsSucceedWhileOneInstanceIsAlive(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
@@ -153,7 +152,7 @@ func readWhileInstancesFail(t *testing.T, kind, network string) {
 kind: Route
 name: shop
 hosts: [shop.example.com]
-upstreams: [{url: "KIND://app.example.net:PORT"}, {url: "KIND://FAR", region: us-east}]
+upstreams: [{url: "KIND://app.example.net:PORT", region: eu-west}, {url: "KIND://FAR"}]
 timeout: 3s
 health: /healthz
 allow: [{anyone: true}]

@@ -67,7 +67,7 @@ func (p *Proxy) findLogin(l probe.Login) *probe.Target {
 		return p.findFleetLogin(view, rp)
 	}
 
-	named := p.upstreamNamed(plan, rp.route, l.Upstream)
+	named := p.upstreamNamed(rp.route, l.Upstream)
 	member := slices.IndexFunc(rp.members, func(m upstream.Member) bool {
 		return m.URL == named.URL && m.Region == named.Region
 	})

@@ -39,7 +39,7 @@ const (
 type plan struct {
 	view     *state.View                // the first view with this configuration
 	checked  atomic.Pointer[state.View] // the latest view for which the plan is known to be valid
-	relayed  map[string]bool            // see namedRegions
+	relayed  map[string]bool            // the other regions through which routes are relayed
 	private  bool                       // this node is a private proxy
 	trusted  []netip.Prefix
 	asking   []netip.Prefix // addresses of ingresses, which are also in trusted
@@ -128,7 +128,7 @@ func (p *Proxy) makePlan(view *state.View) *plan {
 	c := view.Config
 	n := &plan{view: view, hosts: map[string]bool{}, public: public.NewChecker(c),
 		routes: map[*resource.Route]*routePlan{}, byName: map[string]*routePlan{}, claimed: map[string]bool{},
-		relayed: p.namedRegions(view), private: view.Keyring.IsPrivate(p.cfg.Node)}
+		relayed: map[string]bool{}, private: view.Keyring.IsPrivate(p.cfg.Node)}
 	n.checked.Store(view)
 
 	if c.Settings != nil {

@@ -118,7 +118,7 @@ type Config struct {
 	// other handshake. It is optional, and only Run uses it.
 	Challenge func(*tls.ClientHelloInfo) *tls.Config
 	// DialNode connects to the proxy with the given ID, which must be running RunForNodes. If nil, this node
-	// connects directly to all applications.
+	// cannot reach the applications of other regions.
 	DialNode func(ctx context.Context, id string) (net.Conn, error)
 	// DialsOut indicates that this node receives requests only from other nodes, and so never relays them to a
 	// third node.

@@ -286,7 +286,7 @@ func TestRequestsFailOverBetweenNodesAndRegions(t *testing.T) {
 			want: "ap-south"},
 		"the application is down everywhere": {
 			upstreams: "{url: http://127.0.0.1:1, region: us-east}, {url: http://127.0.0.1:1}", nodes: "us"},
-		"its region has no proxy": {upstreams: "{url: http://APP, region: us-east}", nodes: "ap", want: "eu-west"},
+		"its region has no proxy": {upstreams: "{url: http://APP, region: us-east}", nodes: "ap"},
 		"a delegated route's region has no proxy": {upstreams: "{url: http://APP, region: us-east}", nodes: "ap",
 			zone: "shop"},
 		"one of a delegated route's regions has a proxy": {nodes: "ap", zone: "shop", want: "ap-south",

@@ -61,12 +61,6 @@ func (p *Proxy) carryOver(n *plan, view *state.View) bool {
 	if n.view.Config != view.Config || n.private != view.Keyring.IsPrivate(p.cfg.Node) {
 		return false
 	}
-	relayed := p.relayedRegions(view)
-	for name, was := range n.relayed {
-		if relayed[name] != was {
-			return false
-		}
-	}
 	for name := range p.regions {
 		p.farRegionAt(name, view)
 	}
@@ -76,30 +70,9 @@ func (p *Proxy) carryOver(n *plan, view *state.View) bool {
 	return true
 }
 
-// relayedRegions returns the regions whose upstreams are reached only through those regions' own proxies.
-func (p *Proxy) relayedRegions(view *state.View) map[string]bool {
-	if p.cfg.DialNode == nil {
-		return nil
-	}
-	return view.ProxyRegions()
-}
-
-// namedRegions returns a map with an entry for each other region that a route refers to. The value is true if
-// the region is in relayedRegions.
-func (p *Proxy) namedRegions(view *state.View) map[string]bool {
-	named, relayed := map[string]bool{}, p.relayedRegions(view)
-	for _, r := range view.Config.Routes {
-		for _, u := range r.Upstreams {
-			if u.Region != "" && u.Region != p.cfg.Region {
-				named[u.Region] = relayed[u.Region]
-			}
-		}
-	}
-	return named
-}
-
-// planUpstreams sets the upstream groups of a route. Upstreams in other regions are reached through those
-// regions' proxies.
+// planUpstreams sets the upstream groups of a route. Upstreams in other regions are reached only through
+// those regions' proxies, even if there are none: in this region, the same address may belong to a different
+// server.
 func (p *Proxy) planUpstreams(n *plan, rp *routePlan, members []upstream.Member) {
 	// Other proxies reject a private node's requests, and other regions' addresses are meaningless in its
 	// network.
@@ -112,26 +85,21 @@ func (p *Proxy) planUpstreams(n *plan, rp *routePlan, members []upstream.Member)
 
 	relay := upstream.Relay{Route: rp.route.Name, Weights: map[*upstream.Region]int{},
 		Selects: rp.route.Selected, Sticky: rp.route.Affinity || rp.kind.sessions}
-	var direct, local []upstream.Member
+	var local []upstream.Member
 	for _, m := range members {
 		switch {
 		case m.Region == "" || m.Region == p.cfg.Region:
 			local = append(local, m)
-		case p.cfg.DialsOut: // a dial_out node health-checks only the upstreams that it uses
-		case n.relayed[m.Region]:
+		case p.relays():
+			n.relayed[m.Region] = true
 			relay.Weights[p.farRegionAt(m.Region, n.view)] += max(m.Weight, 1)
-		case n.view.Config.DelegatedZones[rp.route.Zone] != nil:
-			// The zone allows this address only in its own region. In this region, it may belong to a different
-			// server.
-		default:
-			direct = append(direct, m)
 		}
 	}
 
 	if p.cfg.DialsOut && !slices.ContainsFunc(local, func(m upstream.Member) bool { return m.Region != "" }) {
 		local = nil
 	}
-	rp.members = slices.Concat(direct, local)
+	rp.members = local
 	if len(local) > 0 {
 		rp.local = p.upstreams.Group(p.cfg.Region, local)
 	} else {
@@ -139,12 +107,11 @@ func (p *Proxy) planUpstreams(n *plan, rp *routePlan, members []upstream.Member)
 			URL: upstream.NodeURL + "none", Route: rp.route.Name, Connect: p.cfg.ConnectWait}}})
 	}
 
-	switch {
-	case len(relay.Weights) > 0:
-		rp.upstreams = p.upstreams.RelayedGroup(p.cfg.Region, rp.members, relay)
-	case len(direct) > 0:
-		rp.upstreams = p.upstreams.Group(p.cfg.Region, rp.members)
-	default:
-		rp.upstreams = rp.local
+	rp.upstreams = rp.local
+	if len(relay.Weights) > 0 {
+		rp.upstreams = p.upstreams.RelayedGroup(p.cfg.Region, local, relay)
 	}
 }
+
+// relays reports whether this node sends requests to the proxies of other regions.
+func (p *Proxy) relays() bool { return p.cfg.DialNode != nil && !p.cfg.DialsOut }

@@ -1,9 +1,15 @@
 package proxy_test
 
 import (
+	"net"
 	"net/http"
+	"os"
+	"path/filepath"
+	"slices"
 	"testing"
 
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
@@ -51,8 +57,8 @@ secret_headers: {X-Token: orders}
 	}
 }
 
-// The request is first sent to the proxy in us-east, which is down. ap-south has no proxy, so the near node
-// connects to that upstream itself.
+// The request is first sent to the proxy in us-east, which is down. The near node then connects to the other
+// upstream itself.
 func TestFailoverToDirectUpstreamAddsSecretHeaders(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct{ group, value, want string }{
@@ -62,10 +68,7 @@ func TestFailoverToDirectUpstreamAddsSecretHeaders(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			mesh := newFarMesh(t, options{routes: ordersYAML + `secret_headers: {Impersonate-User: orders}
-upstreams: [{url: http://APP, region: us-east, weight: 100}, {url: http://APP, region: ap-south}]
-`}, "us")
-			mesh.down.Store(new("us"))
+			mesh := meshThatPrefersDeadRegion(t)
 			mesh.storeSecrets("orders", map[string]string{tc.group: tc.value})
 
 			r := mesh.request(http.MethodGet, "orders.example.com", "/", nil)
@@ -79,6 +82,38 @@ upstreams: [{url: http://APP, region: us-east, weight: 100}, {url: http://APP, r
 			} else if got := http.Header(res.echo(t).Headers).Get("Impersonate-User"); got != tc.want {
 				t.Errorf("Impersonate-User at the application = %q, want %q", got, tc.want)
 			}
+
+			// The record of a served request names only its last upstream.
+			records := mesh.awaitRecords(audit.KindDecision, 2)
+			relayed := slices.ContainsFunc(records, func(r audit.Record) bool { return r.Destination == "node://us" })
+			if tc.want == "" && !relayed {
+				t.Errorf("records = %+v, want a request that was first sent to node://us", records)
+			}
 		})
 	}
+}
+
+// meshThatPrefersDeadRegion returns a mesh whose route has an upstream behind an unreachable proxy, and a
+// local upstream that works, but has recently failed.
+func meshThatPrefersDeadRegion(t *testing.T) *farMesh {
+	t.Helper()
+	dir := must.Get(os.MkdirTemp("", "app")) // t.TempDir is too long for a socket
+	t.Cleanup(func() { os.RemoveAll(dir) })
+	socket := filepath.Join(dir, "s")
+	routes := ordersYAML + "secret_headers: {Impersonate-User: orders}\nconnect_timeout: 100ms\n" +
+		"upstreams: [{url: 'unix:" + socket + "'}, {url: 'http://APP', region: us-east}]\n"
+	mesh := newFarMesh(t, options{routes: routes})
+	mesh.storeSecrets("orders", map[string]string{"assert/eu-west/_": "deploy"})
+	mesh.get("orders.example.com", "/", nil) // fails, because nothing listens yet
+
+	listener := must.Get(net.Listen("unix", socket))
+	t.Cleanup(func() { listener.Close() })
+	go http.Serve(listener, mesh.app.Config.Handler)
+
+	mesh.down.Store(new("us"))
+	mesh.commit(func(c *keyring.Contents) {
+		c.Nodes["us"] = &keyring.Node{ID: "us", Name: "us", Region: "us-east", State: keyring.NodeActive,
+			Roles: []keyring.Role{keyring.RoleProxy}}
+	})
+	return mesh
 }

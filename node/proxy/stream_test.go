@@ -532,7 +532,7 @@ func TestRequestsGoToAnotherUpstreamIfOneIsDown(t *testing.T) {
 kind: Route
 name: two
 hosts: [two.example.com]
-upstreams: [{url: "http://127.0.0.1:1", region: eu-west}, {url: "http://APP", region: us-east}]
+upstreams: [{url: "http://127.0.0.1:1", region: eu-west}, {url: "http://APP"}]
 allow: [{anyone: true}]
 `})
 

@@ -93,6 +93,9 @@ func listenTCP(t testing.TB, serve func(net.Conn)) string {
 }
 
 func (mesh tcpMesh) yaml(routes string) string {
+	if !mesh.views.Load().HasProxy("us-east") { // the same routes then serve tests with a single region
+		routes = strings.ReplaceAll(routes, "region: us-east", "region: eu-west")
+	}
 	return settingsYAML + strings.ReplaceAll(routes, "TCP", mesh.port)
 }
 

@@ -78,9 +78,14 @@ func (r *Route) RefusesAge(age time.Duration) bool {
 func (c *Configuration) DecideAcrossRegions(
 	route *Route, r policy.Request, hasProxy func(region string) bool,
 ) policy.Decision {
-	near := func(u Upstream) bool { return u.Region == "" || u.Region == r.Region || !hasProxy(u.Region) }
+	if hasProxy == nil {
+		return c.decideLast(route, r)
+	}
+
 	upstreams := c.upstreamsAt(route, r.Host)
-	if hasProxy == nil || len(upstreams) == 0 || slices.ContainsFunc(upstreams, near) {
+	near := func(u Upstream) bool { return u.Region == "" || u.Region == r.Region }
+	reachable := func(u Upstream) bool { return hasProxy(u.Region) }
+	if slices.ContainsFunc(upstreams, near) || !slices.ContainsFunc(upstreams, reachable) {
 		return c.decideLast(route, r)
 	}
 
@@ -93,6 +98,10 @@ func (c *Configuration) DecideAcrossRegions(
 
 	var d policy.Decision
 	for _, u := range upstreams {
+		if !reachable(u) {
+			continue
+		}
+
 		r.Region = u.Region
 		d = c.decideLast(route, r)
 		switch {

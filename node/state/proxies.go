@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// HasProxy reports whether a region's applications can be reached only through a proxy in that region.
+// HasProxy reports whether a region has a proxy, or is set up for private or dial-out proxies.
 func (v *View) HasProxy(region string) bool {
 	for r := range v.proxyRegions {
 		if r == region {
@@ -28,9 +28,7 @@ func (v *View) ProxyRegions() map[string]bool {
 	return out
 }
 
-// proxyRegions yields the regions for which HasProxy is true. It includes private regions and regions behind
-// NAT even if they have no proxy, because from outside such a region, its addresses would reach different
-// machines.
+// proxyRegions yields the regions for which HasProxy is true.
 func (v *View) proxyRegions(yield func(region string) bool) {
 	for region := range v.Keyring.RelayedRegions {
 		if !yield(region) {

@@ -84,7 +84,6 @@ type Relay struct {
 // relayed is the part of a group that changes as proxies in other regions join and leave.
 type relayed struct {
 	Relay
-	direct  []member // upstreams in other regions that are reached directly
 	standIn []member // placeholder used when there are no proxies; may be empty
 
 	mu   sync.Mutex // serializes updates of last
@@ -102,7 +101,8 @@ type regionAt struct {
 }
 
 // RelayedGroup is like Group, for a route that also uses proxies in other regions. It never returns nil: a
-// group without upstreams gets a placeholder whose error explains the problem.
+// group without upstreams gets a placeholder whose error explains the problem. The members must not belong to
+// other regions.
 func (p *Pool) RelayedGroup(region string, members []Member, relay Relay) *Group {
 	g, r := p.Group(region, members), &relayed{Relay: relay}
 	if g == nil {
@@ -114,7 +114,7 @@ func (p *Pool) RelayedGroup(region string, members []Member, relay Relay) *Group
 	for remote := range relay.Weights {
 		g.retryFor = max(g.retryFor, 2*remote.connect)
 	}
-	r.direct, g.relayed = g.byDistance[otherRegions], r
+	g.relayed = r
 	return g
 }
 
@@ -149,7 +149,7 @@ func (r *relayed) members() []member {
 		}
 	}
 
-	next := &relayedMembers{members: slices.Clone(r.direct)}
+	next := &relayedMembers{}
 	for region, weight := range r.Weights {
 		list := region.proxies.Load()
 		next.of = append(next.of, regionAt{region, list})

@@ -102,15 +102,13 @@ type proxySet struct {
 type topology struct {
 	view     *state.View
 	troubles map[string]string // why each failed proxy is not working, by node ID
-	relayed  map[string]bool   // see View.ProxyRegions
 	// These lists hold one proxy for each proxySet, preferably a working proxy. Working proxies come first.
 	entries  []*keyring.Node // proxies that accept user connections
 	inRegion map[string][]*keyring.Node
 }
 
 func newTopology(v *state.View, problems map[string]string) *topology {
-	w := &topology{view: v, troubles: problems, relayed: v.ProxyRegions(),
-		inRegion: map[string][]*keyring.Node{}}
+	w := &topology{view: v, troubles: problems, inRegion: map[string][]*keyring.Node{}}
 	proxies := slices.DeleteFunc(v.Keyring.NodesByRegion(), func(n *keyring.Node) bool {
 		return !n.HasRole(keyring.RoleProxy)
 	})
@@ -149,10 +147,12 @@ func (w *topology) rank(n *keyring.Node) int {
 // warnings returns one warning for each reason why routes cannot be served.
 func (w *topology) warnings() (out []*iapmeshv1.Warning) {
 	var causes, rest []string
+	var served []*resource.Route
 	routes := map[string][]string{}
 	for _, r := range w.view.Config.Routes {
 		switch cause := w.obstacle(r); {
 		case cause == "":
+			served = append(served, r)
 		case routes[cause] != nil:
 			routes[cause] = append(routes[cause], r.Name)
 		case len(causes) < maxRouteWarnings:
@@ -169,8 +169,36 @@ func (w *topology) warnings() (out []*iapmeshv1.Warning) {
 		out = append(out, health.RouteWarning(rest, "more proxies are missing or not working"))
 	}
 
+	out = append(out, w.unusedUpstreamWarnings(served)...)
 	for _, warning := range out {
 		warning.Code, warning.Command = diag.WarnRouteNoProxy, "iapmesh get nodes"
+	}
+	return out
+}
+
+// unusedUpstreamWarnings returns a warning for each region in which the served routes have upstreams, but no
+// proxy. A proxy that is merely down has its own warning.
+func (w *topology) unusedUpstreamWarnings(served []*resource.Route) (out []*iapmeshv1.Warning) {
+	routes := map[string][]string{} // by region
+	for _, r := range served {
+		serves := func(n *keyring.Node) bool { return !n.State.Final() && w.view.Selects(n, r) }
+		seen := map[string]bool{"": true}
+		for _, u := range r.Upstreams {
+			if !seen[u.Region] && !slices.ContainsFunc(w.inRegion[u.Region], serves) {
+				routes[u.Region] = append(routes[u.Region], r.Name)
+			}
+			seen[u.Region] = true
+		}
+	}
+
+	regions := slices.Sorted(maps.Keys(routes))
+	for _, region := range regions[:min(len(regions), maxRouteWarnings)] {
+		names := routes[region]
+		out = append(out, &iapmeshv1.Warning{
+			Kind: iapmeshv1.WarningKind_WARNING_KIND_UPSTREAM, Subject: names[0], Objects: diag.Route.Refs(names...),
+			Text: fmt.Sprintf("no proxy in region %s serves %s, so the upstreams in that region get no requests",
+				region, health.Routes(names)),
+		})
 	}
 	return out
 }
@@ -232,10 +260,7 @@ func (w *topology) obstacle(r *resource.Route) string {
 		seen[u.Region] = true
 
 		why := ""
-		delegated := u.Region != "" && w.view.Config.DelegatedZones[r.Zone] != nil
-		// Check the region's proxies only if requests must pass through them. Otherwise, other proxies connect to
-		// the upstream directly and report any failure themselves.
-		if w.relayed[u.Region] || delegated {
+		if u.Region != "" {
 			why = w.whyUnavailable(w.inRegion[u.Region], serves)
 		}
 

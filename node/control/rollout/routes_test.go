@@ -42,7 +42,6 @@ func warningsOf(proxies []string, routes ...*resource.Route) (texts []string) {
 	}
 
 	v := &state.View{Keyring: &keyring.Snapshot{Contents: c}, Config: &resource.Configuration{Routes: routes}}
-	v.Config.DelegatedZones = map[string]*resource.ZoneEditors{"shop": {}}
 	for _, w := range newTopology(v, troubles).warnings() {
 		texts = append(texts, w.Text)
 	}
@@ -84,7 +83,8 @@ func TestRouteWarningExplainsWhyNoProxyCanServeRoute(t *testing.T) {
 		"a site has left":          {[]string{"a eu", "p plant nat left"}, []string{"plant"}, noPlant + "p has left"},
 		"a site has other routes":  {[]string{"a eu", "p plant nat for=shop"}, []string{"plant"}, noPlant + others},
 		"another upstream is near": {[]string{"a eu", "p plant nat down"}, []string{"plant", "eu"}, ""},
-		"a region without a proxy": {[]string{"a eu", "b us left"}, []string{"us"}, ""}, // other proxies connect to the upstream directly
+		"a region without a proxy": {[]string{"a eu", "b us left"}, []string{"us"},
+			"no proxy can reach the upstreams in region us: b has left"},
 		"two regions are down": {[]string{"a eu", "b us down"}, []string{"us", "plant", "us"},
 			noPlant + "none has joined; no proxy can reach the upstreams in region us: b is down"},
 	} {
@@ -98,14 +98,15 @@ func TestRouteWarningExplainsWhyNoProxyCanServeRoute(t *testing.T) {
 	}
 }
 
-func TestDelegatedRouteNeedsAProxyInItsRegion(t *testing.T) {
+func TestUpstreamsWithoutProxyAreReportedWhileOthersServe(t *testing.T) {
 	t.Parallel()
-	route := routeIn("shop.web", "us")
-	route.Zone = "shop"
+	want := []string{"no proxy in region us serves route wiki, so the upstreams in that region get no requests"}
 
-	want := []string{"route shop.web cannot be served: no proxy can reach the upstreams in region us: none has joined"}
-	if diff := cmp.Diff(want, warningsOf([]string{"a eu"}, route)); diff != "" {
-		t.Errorf("warnings (-want +got):\n%s", diff)
+	for _, proxies := range [][]string{{"a eu"}, {"a eu", "b us left"}, {"a eu", "b us for=shop"}} {
+		got := warningsOf(proxies, routeIn("wiki", "us", "eu", "us"), routeIn("blog", ""))
+		if diff := cmp.Diff(want, got); diff != "" {
+			t.Errorf("proxies %q: warnings (-want +got):\n%s", proxies, diff)
+		}
 	}
 }
 

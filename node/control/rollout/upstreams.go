@@ -50,7 +50,6 @@ func (t *Tracker) upstreamWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 		more, objects := "", diag.Upstream.Refs(where.upstream)
 		switch name, isNode := strings.CutPrefix(where.upstream, "node://"); {
 		case !isNode:
-			more = noProxyHint(v, where.route, where.upstream)
 		case running[name] == nil:
 			continue // the node and any routes that depend on it have their own warnings
 		default:
@@ -81,21 +80,6 @@ func (t *Tracker) upstreamWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 		})
 	}
 	return out
-}
-
-// noProxyHint returns a sentence to append to the warning if the upstream's region has no proxy, which may
-// mean that the region name is misspelled.
-func noProxyHint(v *state.View, route, url string) string {
-	r := v.Config.Route(route)
-	if r == nil {
-		return ""
-	}
-	for _, u := range r.Upstreams {
-		if strings.TrimSuffix(u.URL, "/") == url && u.Region != "" && !v.HasProxy(u.Region) {
-			return fmt.Sprintf(". Its region %s has no proxy, so other regions connect to it directly", u.Region)
-		}
-	}
-	return ""
 }
 
 // routesVia returns all routes that other regions forward to a proxy. Nodes report an unreachable proxy under

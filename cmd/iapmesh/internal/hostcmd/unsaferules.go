@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/snapshotfile"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -38,7 +39,9 @@ func (out *checkedSnapshot) reviewRules(s *snapshotfile.Snapshot) error {
 		out.UnsafeRules = append(out.UnsafeRules, unsafeRule{Resource: h.Resource.String(), Code: h.Code,
 			Closed: h.Closes(), Problem: h.Effect(), Edit: edit})
 	}
+	out.UnsafeRules = append(out.UnsafeRules, upstreamsWithoutProxy(view)...)
 	out.Warnings = append(out.Warnings, unnamedServiceWarnings(view.Config)...)
+	out.Warnings = append(out.Warnings, userHeaderWarnings(view.Config)...)
 	out.Warnings = append(out.Warnings, widenedBlockWarnings(view.Keyring)...)
 	return nil
 }
@@ -59,6 +62,39 @@ func widenedBlockWarnings(ring *keyring.Snapshot) (warnings []string) {
 			}
 			warnings = append(warnings, text+". To block only the account, unblock it, and block it again with "+
 				"--account-only")
+		}
+	}
+	return warnings
+}
+
+// upstreamsWithoutProxy lists the upstreams whose region has no proxy. Release 0.8 connects to them from
+// other regions, except in a delegated zone.
+func upstreamsWithoutProxy(view *state.View) (rules []unsafeRule) {
+	hasProxy := view.ProxyRegions()
+	for _, r := range view.Config.Routes {
+		for i, u := range r.Upstreams {
+			if u.Region == "" || hasProxy[u.Region] || view.Config.DelegatedZones[r.Zone] != nil {
+				continue
+			}
+
+			rules = append(rules, unsafeRule{Resource: r.Ref().String(), Code: diag.WarnRouteNoProxy, Closed: true,
+				Problem: fmt.Sprintf("upstreams[%d]: region %s has no proxy, and proxies in other regions do not "+
+					"connect to %s", i, u.Region, u.URL),
+				Edit: "If every proxy reaches the same server at this address, remove region from the upstream. " +
+					"Otherwise, add a proxy to region " + u.Region})
+		}
+	}
+	return rules
+}
+
+// userHeaderWarnings lists the routes whose applications get a new name for some users.
+func userHeaderWarnings(config *resource.Configuration) (warnings []string) {
+	for _, r := range config.Routes {
+		sendsUser := slices.Contains(slices.Collect(maps.Values(r.Assertion.ClaimHeaders)), "user")
+		if sendsUser && len(r.IdentityProviders) > 1 {
+			warnings = append(warnings, fmt.Sprintf("%s has several identity providers, so its user header is "+
+				"PROVIDER/SUBJECT for a user without a verified email address. If the application knows such users by "+
+				"their bare subject, rename their accounts", r.Ref()))
 		}
 	}
 	return warnings

@@ -49,3 +49,33 @@ func TestSnapshotCheckListsBlocksThatWiden(t *testing.T) {
 		t.Errorf("warnings = %q, want one with %q", out.Warnings, want)
 	}
 }
+
+func TestSnapshotCheckListsUpstreamsWithoutProxyAndRenamedUsers(t *testing.T) {
+	t.Parallel()
+	const mesh = `
+--- {kind: Settings, name: mesh, issuer: "https://auth.example.com", sign_in_host: auth.example.com}
+--- {kind: IdentityProvider, name: corp, oidc: {issuer: 'https://corp.example.com', client_id: a}}
+--- {kind: IdentityProvider, name: partner, oidc: {issuer: 'https://partner.example.com', client_id: a}}
+--- {kind: Route, name: wiki, hosts: [wiki.example.com], identity_providers: [corp],
+  assertion: {claim_headers: {X-User: user}},
+  upstreams: [{url: 'http://10.0.0.1', region: eu}, {url: 'http://10.0.0.2', region: us}]}
+--- {kind: Route, name: shop, hosts: [shop.example.com], identity_providers: [corp, partner],
+  assertion: {claim_headers: {X-User: user}}, upstreams: [{url: 'http://10.0.0.3'}]}`
+	config := must.Get(resource.Compile(must.Get(resource.Parse("mesh.yaml", []byte(mesh))), nil))
+	proxy := []keyring.Role{keyring.RoleProxy}
+	nodes := map[string]*keyring.Node{
+		"a": {ID: "a", Region: "eu", Roles: proxy, State: keyring.NodeActive},
+		"b": {ID: "b", Region: "us", Roles: proxy, State: keyring.NodeLeft},
+	}
+	view := &state.View{Config: config, Keyring: &keyring.Snapshot{Contents: keyring.Contents{Nodes: nodes}}}
+
+	rules := upstreamsWithoutProxy(view)
+	if len(rules) != 1 || !strings.HasPrefix(rules[0].Problem, "upstreams[1]: region us has no proxy") ||
+		!strings.Contains(rules[0].Edit, "remove region") {
+		t.Errorf("rules = %+v, want only the upstream in us, with the edit to remove region", rules)
+	}
+
+	if got := userHeaderWarnings(config); len(got) != 1 || !strings.HasPrefix(got[0], "Route/shop ") {
+		t.Errorf("warnings = %q, want one about Route/shop", got)
+	}
+}

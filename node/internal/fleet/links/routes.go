@@ -107,6 +107,6 @@ func (x *routeIndex) blocked(l *link, from *keyring.Node, r *resource.Route) boo
 // hasOtherUpstream reports whether a proxy can fail over to an upstream that is not behind a broken link.
 func (x *routeIndex) hasOtherUpstream(from *keyring.Node, r *resource.Route, all map[pair]*link) bool {
 	return slices.ContainsFunc(r.Upstreams, func(u resource.Upstream) bool {
-		return !x.relayed[u.Region] || !x.blocked(all[pair{from.Region, u.Region}], from, r)
+		return u.Region == "" || x.relayed[u.Region] && !x.blocked(all[pair{from.Region, u.Region}], from, r)
 	})
 }
