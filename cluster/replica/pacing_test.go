@@ -75,7 +75,8 @@ func (s *memoryStream) expect(t *testing.T, want ...string) {
 }
 
 // fleet is a server whose followers are named node-0, node-1 and so on. Keys that start with "routine/" are
-// routine, no follower receives "leader/", and "only/NODE" goes to that node. The first commit has index 2.
+// routine, no follower receives "leader/", and "only/NODE" goes to that node and to node-2, which relays.
+// The first commit has index 2.
 type fleet struct {
 	state     *statemap.Map
 	followers []*memoryStream
@@ -98,6 +99,7 @@ func startFleet(t *testing.T, size int) *fleet {
 			_, node, _ := strings.Cut(key, "only/")
 			return node
 		},
+		Relays:  func(node string) bool { return node == "node-2" },
 		Routine: func(e store.Entry) bool { return strings.HasPrefix(e.Key, "routine/") },
 	}))
 
@@ -178,13 +180,14 @@ func TestSmallMeshDoesNotDelayCommits(t *testing.T) {
 	})
 }
 
-func TestWriteAddressedToOneNodeIsReplicatedOnlyToThatNode(t *testing.T) {
+func TestWriteAddressedToOneNodeIsReplicatedOnlyToThatNodeAndRelays(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		f := startFleet(t, 2)
+		f := startFleet(t, 3)
 		f.commit("a", "only/node-1")
 		f.followers[0].expect(t, "2 a")
 		f.followers[1].expect(t, "2 a only/node-1")
+		f.followers[2].expect(t, "2 a only/node-1")
 	})
 }
 

@@ -16,7 +16,7 @@ import (
 
 // The proxy is in a region of 20 nodes, without a control node. Neither the nodes nor the CLI can connect to its
 // mesh port, so only gossip from its neighbors reaches it.
-func TestSuggestedRevokeCommandReachesPartitionedProxy(t *testing.T) {
+func TestRevokeReachesPartitionedProxyByGossip(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 
@@ -37,9 +37,6 @@ func TestSuggestedRevokeCommandReachesPartitionedProxy(t *testing.T) {
 	cut.EventuallyServes(ana)
 	cut.EventuallyServes(bob)
 	line := newCommandLine(t, mesh)
-	if out, _ := line.run("revoke", "user", "dev/nobody", "--block", "--wait"); strings.Contains(out, "--address") {
-		t.Errorf("the output suggests --address although all nodes have the block, want no such advice:\n%s", out)
-	}
 
 	mesh.Cut(cut.Name)
 	stopped.Stop()
@@ -49,29 +46,9 @@ func TestSuggestedRevokeCommandReachesPartitionedProxy(t *testing.T) {
 	line.eventually([]string{"node px07-1 in us-east is running, but cut off", "node px12-1 in us-east is down"}, "status")
 	checkDoctorsAdvice(t, line)
 
-	// While the command waits, it prints the remedy.
-	var out, errs strings.Builder
-	args := []string{"revoke", "user", ana.Subject, "--block", "--profile", line.profile, "--timeout", patience.String()}
-	status := run(t.Context(), append(args, "--wait", "--wait-timeout", "3s"), strings.NewReader(""), &out, &errs)
-	if status != 1 || strings.Count(errs.String(), " --address ") != 1 {
-		t.Errorf("revoke with --wait: exit status = %d, want 1 and one --address remedy; stderr:\n%s",
-			status, errs.String())
-	}
-
-	printed := line.eventually([]string{"allow access: px07-1 (running, but cut off)"},
-		"revoke", "user", "ana@example.com", "--block")
-	command := regexp.MustCompile(`(?m)^  iapmesh (revoke .* --address .*)$`).FindStringSubmatch(printed)
-	if command == nil {
-		t.Fatalf("the output has no revoke command with --address, want one to paste:\n%s", printed)
-	}
-	cut.Serves(ana, http.StatusOK)
-
-	out.Reset()
-	status = run(t.Context(), strings.Fields(command[1]), strings.NewReader(""), &out, &out)
-	if status != 4 || !strings.Contains(out.String(), "px07-1 (--address ") {
-		t.Errorf("pasted command: exit status = %d, want 4 with the proxy listed as unconfirmed; output:\n%s",
-			status, out.String())
-	}
+	// Gossip has no acknowledgements, so the command fails. It does not blame the proxy that is down.
+	line.expectOutput(1, "may still allow access: px07-1\n", "",
+		"revoke", "user", ana.Subject, "--block", "--wait", "--wait-timeout", "3s")
 	cut.EventuallyRefuses(ana)
 	cut.Serves(bob, http.StatusOK)
 

@@ -11,7 +11,7 @@ import (
 )
 
 // The proxy is alone in its region, so gossip cannot see it. It reaches another proxy, but no control node.
-func TestSuggestedCommandsReachRemovedProxy(t *testing.T) {
+func TestRevocationsReachRemovedProxy(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -31,19 +31,14 @@ func TestSuggestedCommandsReachRemovedProxy(t *testing.T) {
 			line.eventually(nil, verb, "node", "us-east-1", "--reason", "down", "--wait")
 
 			status := line.eventually([]string{"node us-east-1 in us-east was " + done}, "status")
-			blocked := line.eventually([]string{"us-east-1 (" + done + ", but still running)"},
-				"revoke", "user", ana.Subject, "--block", "--wait")
 
 			// The witness has told the proxy of its removal, but the proxy keeps serving, because a peer must not be
 			// able to stop it.
 			cut.Serves(ana, http.StatusOK)
 
-			sent := runPrinted(line, blocked, `iapmesh (revoke user .* --address \S+)`)
-			if !strings.Contains(sent, "could not be reached from "+cut.API()+", but may be healthy") {
-				t.Errorf("the output does not say which node failed to reach the leader, want the cut-off proxy's address:\n%s",
-					sent)
-			}
-			cut.EventuallyRefuses(ana)
+			line.expectOutput(0, "confirmed directly, but not yet to the leader: us-east-1", "",
+				"revoke", "user", ana.Subject, "--block", "--wait")
+			cut.Serves(ana, http.StatusUnauthorized)
 			cut.Serves(bob, http.StatusOK)
 
 			runPrinted(line, status, `\(iapmesh (revoke node \S+ --address \S+)\)`)

@@ -25,7 +25,7 @@ func AdviceFor(kind iapmeshv1.WarningKind) Advice {
 
 // CutOffRemedy is the remedy for nodes that are running but not reporting to the leader.
 const CutOffRemedy = "check the firewall, routes and MTU between the cut-off nodes and the control nodes' " +
-	"mesh ports. Until then, repeat each revocation with --address, or stop those nodes"
+	"mesh ports. Until then, revoke with a stored profile, which can reach them directly, or stop those nodes"
 
 // AdviceAbout returns the advice for a warning. The text may be more specific than with [AdviceFor], but the
 // urgency is the same.

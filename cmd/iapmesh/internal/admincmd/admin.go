@@ -190,6 +190,9 @@ func revokeAdmin(ctx context.Context, c *cli.Context, req *iapmeshv1.RevokeAdmin
 		return cli.HintNotFound("admins", err)
 	}
 
+	denial := keyring.Denial{Kind: keyring.DenyAdmin, Value: resp.Admin.GetId(), Reason: req.Reason}
+	c.AwaitChange = (&delivery{c: c, denials: []keyring.SignedDenial{{Denial: denial}}}).await
+
 	defer noteIssuedProfiles(ctx, c, resp.Admin.GetId())
 	return c.PrintChange(ctx, resp, func(t *cli.Table) {
 		t.Line("revoked administrator %s (%s)", resp.Admin.GetName(), resp.Admin.GetId())

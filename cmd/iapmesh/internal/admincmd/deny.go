@@ -201,7 +201,10 @@ func signDenial(p *profile.Profile, d keyring.SignedDenial, epoch uint64) ([]byt
 	if err != nil {
 		return nil, err
 	}
-	d.By, d.At = keyring.AdminID(key.Public().(ed25519.PublicKey)), time.Now()
+	if d.At.IsZero() {
+		d.At = time.Now()
+	}
+	d.By = keyring.AdminID(key.Public().(ed25519.PublicKey))
 	d.Mesh, d.Epoch, d.Nonce = p.Mesh, epoch, derive.Random(16)
 	return state.SignDenial(d, key)
 }

@@ -172,6 +172,9 @@ func revokeKey(ctx context.Context, c *cli.Context, req *iapmeshv1.RevokeKeyRequ
 		return cli.HintNotFound("keys", err)
 	}
 
+	if !req.DryRun {
+		c.AwaitChange = keyDelivery(c, req, resp).await
+	}
 	err = printKeyChange(ctx, c, resp, func(t *cli.Table) {
 		verb := "revoked"
 		if req.DryRun {
@@ -193,6 +196,18 @@ func revokeKey(ctx context.Context, c *cli.Context, req *iapmeshv1.RevokeKeyRequ
 		noteKeysOutsideCascade(ctx, c, req.Key, resp)
 	}
 	return cmp.Or(failIfRefused(err, resp.Blast), requireWholeName(ctx, c, req.Key, resp, keyring.KeyRevoked))
+}
+
+// keyDelivery returns the delivery of revoked keys. A signed denial cannot carry a cascade.
+func keyDelivery(c *cli.Context, req *iapmeshv1.RevokeKeyRequest, resp *iapmeshv1.RevokeKeyResponse) *delivery {
+	cascades := req.Cascade != iapmeshv1.Cascade_CASCADE_KEEP
+	d := &delivery{c: c, partial: cascades, removes: func(string) bool { return cascades }}
+
+	for _, k := range append([]*iapmeshv1.ProvisioningKey{resp.Key}, furtherKeys(resp)...) {
+		d.denials = append(d.denials,
+			keyring.SignedDenial{Denial: keyring.Denial{Kind: keyring.DenyKey, Value: k.GetId(), Reason: req.Reason}})
+	}
+	return d
 }
 
 // revokedKeyLines prints the blast radius of a revocation, and one line for each key, which scripts read.

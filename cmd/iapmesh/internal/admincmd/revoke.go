@@ -17,6 +17,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/profile"
 	"github.com/iapmesh/iapmesh/internal/text/spelling"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -43,7 +45,9 @@ names the regions that were not reached. If no control node is reachable, use --
 any node. In these cases the exit status is 4, meaning that the revocation is not committed yet.
 
 If the revocation is committed but some nodes lack it, they may be cut off from the control plane and
-still serving. The output then names these nodes, and prints a command with --address that reaches them.`
+still serving. With a stored profile, the CLI sends them the signed revocation itself. The exit status
+is 1 if a running node has not confirmed the revocation within 15 seconds, or with --wait, if any node
+has not confirmed it within --wait-timeout.`
 
 // newRevokeTargetCommand sets up cmd to revoke the object named by its argument. If prepare is not nil, it
 // runs first. It may modify the request, or handle the command itself and return done = true.
@@ -78,6 +82,7 @@ const endApprovedFlag = "end-approved"
 func runRevoke(ctx context.Context, c *cli.Context, req *iapmeshv1.RevokeRequest, endApproved bool) (err error) {
 	req.EndApproved = endApproved
 	unlisted := isConsent(req) && consentIsUnlisted(ctx, c, req.Value)
+	began := time.Now().Truncate(time.Millisecond) // the precision of stored times
 	resp, err := cli.Unary(ctx, c, iapmeshv1.RevocationServiceClient.Revoke, forLeader(req))
 	if fault.Is(err, fault.Unavailable) {
 		addKnownAddresses(ctx, c, req)
@@ -94,9 +99,8 @@ func runRevoke(ctx context.Context, c *cli.Context, req *iapmeshv1.RevokeRequest
 		return err
 	}
 
-	c.AdviseOnLag = func(ctx context.Context, r *iapmeshv1.Rollout) []string {
-		return laggingAdvice(ctx, c, revokeCommandLine(req, resp), r)
-	}
+	delivery := deliveryOf(c, req, resp, began)
+	c.AwaitChange = delivery.await
 	if req.Target == iapmeshv1.RevokeTarget_REVOKE_TARGET_USER && req.Block {
 		defer noteStoredProfiles(ctx, c)
 	}
@@ -127,8 +131,12 @@ func runRevoke(ctx context.Context, c *cli.Context, req *iapmeshv1.RevokeRequest
 
 	var node *iapmeshv1.GetNodeResponse
 	// Best effort: the revocation has already succeeded.
-	if req.Target == iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE && c.Output == "table" {
+	if req.Target == iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE {
 		node, _ = cli.Unary(ctx, c, iapmeshv1.NodeServiceClient.GetNode, &iapmeshv1.GetNodeRequest{Node: resp.Resolved})
+
+		// A signed denial of a control node revokes only its session keys.
+		revoked := node.GetNode().GetNode()
+		delivery.partial = revoked == nil || cli.HasRole(revoked, iapmeshv1.Role_ROLE_CONTROL)
 	}
 
 	about := func(t *cli.Table) {
@@ -161,6 +169,18 @@ func runRevoke(ctx context.Context, c *cli.Context, req *iapmeshv1.RevokeRequest
 		return printRevokedConsent(ctx, c, resp, about)
 	}
 	return c.PrintChange(ctx, resp, about)
+}
+
+// deliveryOf returns the delivery of a revocation that was requested at time began.
+func deliveryOf(
+	c *cli.Context, req *iapmeshv1.RevokeRequest, resp *iapmeshv1.RevokeResponse, began time.Time,
+) *delivery {
+	denial := denialOf(req)
+	denial.Value, denial.At = cmp.Or(resp.Resolved, req.Value), began
+	denial.Addresses = state.BlockedAddressesOf(denial.Value, resp.Addresses)
+
+	return &delivery{c: c, denials: []keyring.SignedDenial{denial}, partial: len(resp.EndedMemberships) > 0,
+		removes: func(node string) bool { return denial.Kind == keyring.DenyNode && node == denial.Value }}
 }
 
 func newRevokeUserCommand(c *cli.Context) *cobra.Command {

@@ -33,10 +33,10 @@ type Context struct {
 
 	wait        bool // --wait: wait until the change is in force on every node
 	waitTimeout time.Duration
+	progress    string // the progress that --wait printed last
 
-	// AdviseOnLag returns advice about the nodes that still lack this command's change after two seconds. It
-	// may be nil, and is called at most once.
-	AdviseOnLag func(context.Context, *iapmeshv1.Rollout) (lines []string)
+	// AwaitChange, if not nil, does the work of AwaitRollout for this command.
+	AwaitChange func(context.Context, *iapmeshv1.Rollout) error
 
 	mayQuarantine bool     // --quarantine-outdated is set
 	quarantined   []string // IDs of the proxies that this command has quarantined

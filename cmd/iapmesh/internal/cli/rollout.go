@@ -16,6 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/diag/legacy"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/profile"
+	"github.com/iapmesh/iapmesh/internal/wait"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -42,33 +43,13 @@ func Change[S, Req any, Resp ChangeResponse](
 func (c *Context) PrintChange(ctx context.Context, resp ChangeResponse, about func(*Table)) error {
 	if err := c.AwaitRollout(ctx, resp.GetRollout()); err != nil {
 		c.noteLines(RemovedProxyLines(resp.GetRollout(), maxNamed))
-		c.noteLines(c.lagAdvice(ctx, resp.GetRollout()))
 		return err
 	}
 
-	advice := c.lagAdvice(ctx, resp.GetRollout())
-	err := c.Print(resp, func(t *Table) {
+	return c.Print(resp, func(t *Table) {
 		about(t)
 		RolloutLines(t, resp.GetRollout())
-		for _, line := range advice {
-			t.Line("%s", line)
-		}
-		advice = nil
 	})
-	c.noteLines(advice) // Print the advice if it was skipped because of -o json or yaml.
-	return err
-}
-
-// lagAdvice returns the result of AdviseOnLag the first time that nodes are behind or removed proxies are
-// still running, and nil otherwise.
-func (c *Context) lagAdvice(ctx context.Context, r *iapmeshv1.Rollout) []string {
-	advise := c.AdviseOnLag
-	if advise == nil || len(r.GetBehind())+len(RunningProxies(r)) == 0 || ctx.Err() != nil {
-		return nil
-	}
-
-	c.AdviseOnLag = nil
-	return advise(ctx, r)
 }
 
 func (c *Context) noteLines(lines []string) {
@@ -92,6 +73,9 @@ func (c *Context) AddChangeFlags(cmd *cobra.Command, reason *string) *cobra.Comm
 // briefWait is how long a command waits for its rollout without --wait. Most changes take less than a second.
 const briefWait = 2 * time.Second
 
+// WaitTimeout returns the value of --wait-timeout, and whether --wait is set.
+func (c *Context) WaitTimeout() (time.Duration, bool) { return c.waitTimeout, c.wait }
+
 // waitLimit returns how long this command may wait for its change to roll out.
 func (c *Context) waitLimit() time.Duration {
 	if c.wait {
@@ -103,6 +87,9 @@ func (c *Context) waitLimit() time.Duration {
 // AwaitRollout waits until a change is in force on every node, and updates r with the progress. With --wait,
 // it fails if that takes too long. Without --wait, it waits for at most two seconds.
 func (c *Context) AwaitRollout(ctx context.Context, r *iapmeshv1.Rollout) error {
+	if c.AwaitChange != nil && r != nil {
+		return c.AwaitChange(ctx, r)
+	}
 	return c.WatchRollout(ctx, r, c.Output == "table") // -o json and yaml list all nodes
 }
 
@@ -112,56 +99,91 @@ func (c *Context) WatchRollout(ctx context.Context, r *iapmeshv1.Rollout, summar
 	if r == nil || r.AllNodes || r.Complete && !c.wait {
 		return nil
 	}
+
+	req := &iapmeshv1.WatchRolloutRequest{Revision: r.Revision, AllNodes: c.wait, Summary: summary}
+	late, err := c.streamRollout(ctx, r, req, c.waitLimit())
+	answered := r.InForce > 0 || len(r.Behind) > 0
+	switch {
+	case c.lostAccess(err):
+		return c.RolloutError(r, err)
+	case !c.wait && answered && (late || fault.Is(err, fault.Unavailable)):
+		return nil
+	case late, err == nil && c.wait && !r.AllNodes:
+		return NotInForce(r, c.waitLimit())
+	}
+	return err
+}
+
+// PollRollout updates r until req is satisfied, but for no longer than limit. Neither running out of time nor
+// the lack of a leader is an error. Pass an error to [Context.RolloutError].
+func (c *Context) PollRollout(
+	ctx context.Context, r *iapmeshv1.Rollout, req *iapmeshv1.WatchRolloutRequest, limit time.Duration,
+) error {
+	end := time.Now().Add(limit)
+	late, err := c.streamRollout(ctx, r, req, limit)
+	if late || fault.Is(err, fault.Unavailable) {
+		return wait.Sleep(ctx, time.Until(end))
+	}
+	return err
+}
+
+// streamRollout updates r until req is satisfied. late is true if limit has passed first.
+func (c *Context) streamRollout(
+	ctx context.Context, r *iapmeshv1.Rollout, req *iapmeshv1.WatchRolloutRequest, limit time.Duration,
+) (late bool, err error) {
 	client, err := c.Connect()
 	if err != nil {
-		return err
+		return false, err
 	}
 
 	defer func(before time.Duration) { client.Patience = before }(client.Patience)
-	client.Patience = c.waitLimit() // also applies to waiting for a new leader
-	command, began := ctx, time.Now()
-	ctx, cancel := context.WithTimeout(ctx, c.waitLimit())
+	client.Patience = limit // also applies to waiting for a new leader
+	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
 
-	shown := ""
-	req := &iapmeshv1.WatchRolloutRequest{Revision: r.Revision, AllNodes: c.wait, Summary: summary}
 	err = Stream(ctx, c, iapmeshv1.ClusterServiceClient.WatchRollout,
 		req, func(m *iapmeshv1.WatchRolloutResponse) error {
 			proto.Reset(r)
 			proto.Merge(r, m.Rollout)
-			if text := RolloutText(r); c.wait && text != shown && len(r.Behind) > 0 {
-				shown = text
+			if text := RolloutText(r); c.wait && text != c.progress && len(r.Behind) > 0 {
+				c.progress = text
 				c.Note("%s", text)
-			}
-			// Advise early: the wait may take minutes, and the lagging nodes keep serving.
-			if c.wait && time.Since(began) >= briefWait {
-				c.noteLines(c.lagAdvice(command, r))
 			}
 			return nil
 		})
 
 	// The server also knows the deadline, and may end the stream just before the local context expires.
 	deadline, _ := ctx.Deadline()
-	late := err != nil && !errors.Is(ctx.Err(), context.Canceled) && time.Until(deadline) < time.Second/5
-	answered := r.InForce > 0 || len(r.Behind) > 0
-	// The change may have ended the caller's own session, or removed its role.
-	lostAccess := c.Profile.Session != nil && (profile.SessionEnded(err) || fault.Is(err, fault.Denied))
+	return err != nil && !errors.Is(ctx.Err(), context.Canceled) && time.Until(deadline) < time.Second/5, err
+}
+
+// lostAccess reports whether err shows that the change ended the caller's own session, or removed its role.
+func (c *Context) lostAccess(err error) bool {
+	return err != nil && c.Profile != nil && c.Profile.Session != nil &&
+		(profile.SessionEnded(err) || fault.Is(err, fault.Denied))
+}
+
+// RolloutError returns the result of a command that could not follow its rollout because of err. Without
+// --wait, callers who have ended their own access only get a warning.
+func (c *Context) RolloutError(r *iapmeshv1.Rollout, err error) error {
 	switch {
-	case lostAccess && c.wait:
+	case !c.lostAccess(err):
+		return err
+	case c.wait:
 		return fmt.Errorf("the change was committed as revision %s, but its rollout cannot be followed: %w",
 			RevisionText(r.Revision), err)
-	case lostAccess:
-		c.Note("warning: %v", err)
-		return nil
-	case !c.wait && answered && (late || fault.Is(err, fault.Unavailable)):
-		return nil
-	case late, err == nil && c.wait && !r.AllNodes:
-		err = fault.New(fault.Unavailable, "not in force on every node within %v: %s", c.waitLimit(), RolloutText(r))
-		return Hint(err,
-			"The change was committed. The remaining nodes will receive it once they are reachable. To check "+
-				"progress: iapmesh status --change %s", RevisionText(r.Revision))
 	}
-	return err
+
+	c.Note("warning: %v", err)
+	return nil
+}
+
+// NotInForce returns the error for a change that some nodes still lack after the given time.
+func NotInForce(r *iapmeshv1.Rollout, waited time.Duration) error {
+	err := fault.New(fault.Unavailable, "not in force on every node within %v: %s", waited, RolloutText(r))
+	return Hint(err,
+		"The change was committed. The remaining nodes will receive it once they are reachable. To check "+
+			"progress: iapmesh status --change %s", RevisionText(r.Revision))
 }
 
 // RolloutText describes on how many nodes a change is in force, and lists the remaining nodes.
@@ -212,7 +234,7 @@ func RemovedProxyLines(r *iapmeshv1.Rollout, limit int) (lines []string) {
 		text := fmt.Sprintf("warning: %s was %s, but is still running at %s. Stop its process or machine",
 			n.Name, n.Problem, n.HeardAt)
 		if n.StopCommand == "" {
-			lines = append(lines, text+". Until then, repeat each revocation with --address "+ShellWord(n.HeardAt))
+			lines = append(lines, text+". Until then, only revocations made with a stored profile reach it")
 			continue
 		}
 		lines = append(lines, text+", or revoke it directly, which may sign all users out:", "  "+n.StopCommand)
