@@ -32,6 +32,15 @@ type attempt struct {
 
 func slotCookie(n uint32) string { return attemptCookie + "_" + strconv.Itoa(int(n%attemptSlots)) }
 
+// attemptCookies returns the names of all cookies that can hold an attempt.
+func attemptCookies() []string {
+	names := []string{attemptCookie}
+	for i := range uint32(attemptSlots) {
+		names = append(names, slotCookie(i))
+	}
+	return names
+}
+
 // saveAttempt stores a new attempt in the browser.
 func (h *Handler) saveAttempt(r *web.Request, q login.Question, returnTo string) error {
 	a := attempt{Question: q, Return: returnTo, Expires: r.Now().Add(attemptLife).Unix()}
@@ -63,13 +72,8 @@ func (h *Handler) chooseSlot(r *web.Request) string {
 // takeAttempt returns the attempt with this state parameter, and removes it from the browser. An expired
 // attempt is returned along with the error, so that a retry can lead to the same page.
 func takeAttempt(r *web.Request, state string) (attempt, error) {
-	names := []string{attemptCookie}
-	for i := range uint32(attemptSlots) {
-		names = append(names, slotCookie(i))
-	}
-
 	var found attempt
-	for _, name := range names {
+	for _, name := range attemptCookies() {
 		var a attempt
 		if session.Open(r.View, session.TypeAttempt, cookie(r, name), &a) == nil && a.Question.State == state {
 			found = a

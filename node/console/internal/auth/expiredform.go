@@ -28,6 +28,7 @@ func (h *Handler) refuseForm(r *web.Request, why error) {
 	signIn := signInURL("/", "", false)
 	m := page.Message{Title: "Your session has ended", Button: page.Link{Text: "Sign in again", URL: signIn}}
 	if r.URL.Path == adminsession.PathSignOut {
+		markSignedOut(r)
 		m.Write(r.Writer, http.StatusForbidden, "session_ended")
 		return
 	}

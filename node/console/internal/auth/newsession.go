@@ -163,6 +163,8 @@ func (h *Handler) setSession(r *web.Request, who identity.Identity, s *session.S
 
 	// The cookie outlives the session, so that an open page can tell "expired" from "signed out".
 	setCookie(r, session.Cookie, token, 12*time.Hour, http.SameSiteLaxMode)
+	// A SAML provider's cross-site POST does not carry signedOutCookie, so always delete it.
+	setCookie(r, signedOutCookie, "", -time.Second, http.SameSiteLaxMode)
 	return nil
 }
 

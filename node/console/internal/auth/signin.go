@@ -31,6 +31,11 @@ const (
 	pathSignIn = "/sign-in"
 	pathReturn = "/sign-in/return/"
 	maxReturn  = 500 // longer return URLs do not fit in the attempt cookie, and get separate cookies
+
+	// signedOutCookie marks a browser from a sign-out until its next sign-in. The provider's session outlasts
+	// the console's, so without a prompt, Back would sign the administrator in again.
+	signedOutCookie = "__Host-iapmesh_console_signed_out"
+	signedOutLife   = 400 * 24 * time.Hour // the longest that browsers allow
 )
 
 // Require returns a handler that calls serve for signed-in administrators, and asks anyone else to sign in.
@@ -91,8 +96,10 @@ func returnToAddress(r *web.Request) {
 		Write(r.Writer, http.StatusNotFound, "not_found")
 }
 
-// beginSignIn redirects to an identity provider. If choose is set, the provider shows its account picker.
+// beginSignIn redirects to an identity provider. If choose is set, and after a sign-out, the provider shows
+// its account picker.
 func (h *Handler) beginSignIn(r *web.Request, returnTo, provider string, choose bool) {
+	choose = choose || cookie(r, signedOutCookie) != ""
 	if len(returnTo) > cookies.MaxAddress {
 		page.Message{Title: "This address is too long for a sign-in",
 			Text:   []string{"Sign in first, and then open your link again."},
@@ -247,6 +254,7 @@ var signOutPage = lazy.Parse(page.Parse, `{{define "title"}}Sign out of the cons
 func confirmSignOut(r *web.Request) {
 	s, err := session.Verify(r.View, cookie(r, session.Cookie), r.Now())
 	if err != nil {
+		markSignedOut(r)
 		page.Message{Title: "You are not signed in to the console",
 			Text: []string{"This browser has no session at " + r.Host + "."}}.
 			Write(r.Writer, http.StatusOK, "signed_out")
@@ -259,6 +267,7 @@ func confirmSignOut(r *web.Request) {
 // signOut clears the cookie, and asks the leader to revoke the session in case the cookie was copied.
 func signOut(r *web.Request) {
 	setCookie(r, session.Cookie, "", -time.Second, http.SameSiteLaxMode)
+	markSignedOut(r)
 	m := page.Message{Title: "You are signed out of the console",
 		Text:   []string{"This does not sign you out of your identity provider or your applications."},
 		Button: page.Link{Text: "Sign in again", URL: signInURL("/", "", true)}}
@@ -269,6 +278,17 @@ func signOut(r *web.Request) {
 			"valid until "+ui.Clock(time.Unix(r.Session.Expires, 0))+".")
 	}
 	m.Write(r.Writer, http.StatusOK, "signed_out")
+}
+
+// markSignedOut makes the provider prompt at the browser's next sign-in. It also cancels unfinished sign-ins,
+// which began without a prompt.
+func markSignedOut(r *web.Request) {
+	setCookie(r, signedOutCookie, "1", signedOutLife, http.SameSiteLaxMode)
+	for _, name := range attemptCookies() {
+		if cookie(r, name) != "" {
+			setCookie(r, name, "", -time.Second, http.SameSiteNoneMode)
+		}
+	}
 }
 
 // cookie returns a cookie's value, or "" if the cookie is missing or duplicated.
