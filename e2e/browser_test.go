@@ -375,9 +375,11 @@ type browser struct {
 	dir  string // where screenshots are saved
 }
 
-func openBrowser(t *testing.T, m *harness.DevMesh, path string) *browser {
+func openBrowser(
+	t *testing.T, m *harness.DevMesh, path string, more ...chromedp.ExecAllocatorOption,
+) *browser {
 	t.Helper()
-	allocator, cancel := chromedp.NewExecAllocator(context.Background(),
+	allocator, cancel := chromedp.NewExecAllocator(context.Background(), append(more,
 		chromedp.ExecPath(path), chromedp.NoSandbox, chromedp.NoFirstRun, chromedp.DisableGPU, chromedp.Headless,
 		chromedp.UserDataDir(t.TempDir()), chromedp.WindowSize(1000, 760),
 		chromedp.Flag("disable-background-networking", true), chromedp.Flag("disable-dev-shm-usage", true),
@@ -385,7 +387,7 @@ func openBrowser(t *testing.T, m *harness.DevMesh, path string) *browser {
 		// Certificates are still verified. The test CA is trusted by its public key, so that the machine's trust
 		// stores stay untouched.
 		chromedp.Flag("ignore-certificate-errors-spki-list", spki(t, m.CAFile)),
-	)
+	)...)
 	t.Cleanup(cancel)
 
 	ctx, cancel := chromedp.NewContext(allocator)

@@ -155,6 +155,13 @@ func TestIngressInteropForwardAuthWorksWithRealIngresses(t *testing.T) {
 			if tc.name == "nginx" && !slices.Contains(h["Cache-Control"], "private") {
 				t.Errorf("Cache-Control of an allowed response = %q, want private", h["Cache-Control"])
 			}
+			for dest, want := range map[string]bool{"document": true, "empty": true, "script": false} {
+				_, h = sendsRequest(ana, in, http.MethodGet, "", "/hello", nil, http.Header{"Sec-Fetch-Dest": {dest}})
+				// The application's own no-store comes first.
+				if tc.name == "nginx" && slices.Contains(h["Cache-Control"][1:], "no-store") != want {
+					t.Errorf("Cache-Control for a %s = %q, want no-store added: %t", dest, h["Cache-Control"], want)
+				}
+			}
 			_, h = sendsRequest(m.Person("bob"), in, http.MethodGet, "", "/hello", nil, http.Header{})
 			if tc.name == "nginx" && h.Get("Cache-Control") != "no-store" {
 				t.Errorf("Cache-Control of the refusal of an anonymous user = %q, want no-store", h["Cache-Control"])

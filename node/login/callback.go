@@ -188,6 +188,9 @@ func (v *visit) startSession(
 	if a.Request.Other { // otherwise other hosts would keep using the old account
 		v.endPrevious(past.previous)
 	}
+	if past.previous.Session != "" && past.previous.Subject != v.Who.Subject {
+		v.evictPages()
+	}
 	session.WriteCookie(v.Writer, token, s.Expires.Sub(v.cfg.Now()))
 	v.setAccount(b, current)
 	if outcome.Provider.SAML != nil {

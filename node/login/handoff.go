@@ -242,6 +242,7 @@ func (v *visit) redeemToken(t web.Target, token string) error {
 
 	v.clearCookie(stateCookie)
 	v.unbind(&body)
+	v.claimCache(s.Identity.Subject)
 	session.WriteCookie(v.Writer, minted, s.CookieLife(v.cfg.Now()))
 	if body.Renewal != "" {
 		session.WriteRenewal(v.Writer, s.ID, body.Renewal,

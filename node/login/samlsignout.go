@@ -97,6 +97,7 @@ func (v *visit) forwardSignOut(asked url.Values) error {
 		req.Uri += "?" + v.HTTP.URL.RawQuery // unmodified, because the query is signed
 	}
 
+	v.evictPages()
 	resp, err := v.askLeader(req)
 	if outbox.ShouldRetry(resp, err) {
 		v.cfg.Outbox.RetryLogout(v.HTTP.Context(), req)

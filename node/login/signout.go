@@ -90,6 +90,7 @@ func (v *visit) signOut() error {
 	left, found := v.endOwnSession(b)
 	session.ClearCookie(v.Writer, v.HTTP)
 	v.clearCookie(stateCookie)
+	v.evictPages()
 	if !found {
 		v.Redirect("signed_out", v.SignInURL(pathComplete, nil))
 		return nil
@@ -223,6 +224,7 @@ func (v *visit) signedOut() {
 
 	if err != nil || own == nil || valid && own.ID == note.Session {
 		session.ClearCookie(v.Writer, v.HTTP)
+		v.evictPages()
 		own = nil
 	}
 

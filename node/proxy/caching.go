@@ -9,8 +9,9 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-// restrictCaching keeps shared caches from storing a response that not everyone may receive. Both proxies of
-// a cross-region request do this, because either may run an older release.
+// restrictCaching keeps shared caches from storing a response that not everyone may receive, and browsers
+// from showing it after a sign-out. Both proxies of a cross-region request do this, because either may run an
+// older release.
 func (x *exchange) restrictCaching(h http.Header, status int) {
 	switch {
 	case status == http.StatusSwitchingProtocols:
@@ -26,10 +27,31 @@ func (x *exchange) restrictCaching(h http.Header, status int) {
 			h.Set("Cache-Control", "no-cache")
 		}
 		cachecontrol.MakePrivate(h, status, nil)
+		x.restrictIfProtected(h, status)
+	default:
+		x.restrictIfProtected(h, status)
+	}
+}
+
+func (x *exchange) restrictIfProtected(h http.Header, status int) {
+	switch {
 	case x.isAuthCheck(): // the ingress, not this proxy, sends the response to the user
-	case !x.permit.IsPublic(x.plan.public):
+	case x.permit.IsPublic(x.plan.public):
+	case x.isSignedInBrowser():
+		cachecontrol.MakePersonal(h, status, x.route.cacheOverrides, x.in)
+	default:
 		cachecontrol.MakePrivate(h, status, x.route.cacheOverrides)
 	}
+}
+
+// isSignedInBrowser reports whether the request may be from a browser whose user can sign out. Programs, such
+// as package managers, keep their caches.
+func (x *exchange) isSignedInBrowser() bool {
+	caller, h := &x.req.Caller, x.in.Header
+	if caller.Session == nil {
+		return false
+	}
+	return h[cachecontrol.FetchDest] != nil || x.program == nil && caller.Via == nil && h["Cookie"] != nil
 }
 
 func setsSession(h http.Header) bool {

@@ -81,6 +81,68 @@ func TestProtectedRouteResponsesGetCacheControlPrivate(t *testing.T) {
 	}
 }
 
+func TestBrowserMayStoreOnlyAssetsOfProtectedRoute(t *testing.T) {
+	t.Parallel()
+	const (
+		hidden = "private, no-store|"
+		rules  = "allow: [{authenticated: true}, {anyone: true, paths: [/static/]}]\n"
+	)
+	app := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		w.Header().Set("Content-Type", "application/pdf")
+		cacheable(w, r)
+	})
+	mesh := newFarMesh(t, options{app: app}, "us")
+
+	for _, upstreams := range []string{toApp, "upstreams: [{url: http://APP, region: us-east}]\n"} {
+		for name, tc := range map[string]struct {
+			fields, path, dest string
+			bearer             bool
+			want               string
+		}{
+			"page":         {path: "/", dest: "document", want: hidden},
+			"not modified": {path: "/?304", dest: "document", want: hidden},
+			"part":         {path: "/?206", dest: "empty", want: hidden},
+			"old browser":  {path: "/", want: hidden},
+			"script":       {path: "/", dest: "script", want: private},
+			"program":      {path: "/", bearer: true, want: private},
+			"public page":  {path: "/static/", dest: "document", want: untouched},
+			"route sets max-age": {fields: "response_headers: {Cache-Control: max-age=5}", path: "/",
+				dest: "document", want: hidden},
+			"route allows sharing": {fields: "response_headers: {Cache-Control: public}", path: "/",
+				dest: "document", want: "public|max-age=600"},
+		} {
+			mesh.ahead.Store(mesh.apply(settingsYAML + cachedRoute + upstreams + rules + tc.fields))
+			cookie := mesh.ana()
+			r := mesh.request(http.MethodGet, "billing.example.com", tc.path, cookie)
+			if tc.bearer {
+				r.Header = http.Header{"Authorization": {"Bearer " + cookie.Value}}
+			}
+			if tc.dest != "" {
+				r.Header.Set("Sec-Fetch-Dest", tc.dest)
+			}
+
+			if res := mesh.do(r); cachingOf(res) != tc.want {
+				t.Errorf("%s with %s: status %d with caching headers %q, want %q",
+					name, upstreams, res.StatusCode, cachingOf(res), tc.want)
+			}
+		}
+	}
+}
+
+func TestProtectedPageWithRenewedCookieIsNotStored(t *testing.T) {
+	t.Parallel()
+	mesh := newTestMesh(t, options{app: http.HandlerFunc(cacheable), routes: cachedRoute + toApp + forUsers})
+	cookies, _ := mesh.renewable(40*time.Minute, nil)
+
+	r := mesh.request(http.MethodGet, "billing.example.com", "/", cookies[0])
+	r.AddCookie(cookies[1])
+	r.Header.Set("Sec-Fetch-Dest", "document")
+	if res := mesh.do(r); len(res.Cookies()) == 0 || cachingOf(res) != "private, no-store|" {
+		t.Errorf("the response has %d cookies and caching headers %q, want a renewed cookie and no-store",
+			len(res.Cookies()), cachingOf(res))
+	}
+}
+
 func TestPublicRouteResponseWithRenewedCookieGetsCacheControlPrivate(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{app: http.HandlerFunc(cacheable), routes: cachedRoute + toApp + "allow: [{anyone: true}]"})

@@ -1,6 +1,6 @@
 // Package cachecontrol rewrites response headers so that shared caches, such as CDNs, do not store the
-// response (RFC 9111, RFC 9213). It keeps every directive that browsers use. The caller decides which
-// responses are private.
+// response (RFC 9111, RFC 9213), and so that browsers do not show it after a sign-out. The caller decides
+// which responses are private.
 package cachecontrol
 
 import (
@@ -12,6 +12,8 @@ import (
 const (
 	cacheControl = "Cache-Control"
 	nginxExpires = "X-Accel-Expires"
+
+	privateNoStore = "private, no-store"
 )
 
 // Overrides maps canonical header names to values with which an administrator explicitly allows shared
@@ -62,7 +64,7 @@ func MakePrivate(h http.Header, status int, keep Overrides) {
 	}
 
 	switch lines := h[cacheControl]; {
-	case len(lines) == 1 && (lines[0] == "private" || lines[0] == "no-store"):
+	case len(lines) == 1 && (lines[0] == "private" || lines[0] == "no-store" || lines[0] == privateNoStore):
 	case len(lines) == 0 && status == http.StatusNotModified && len(h["Expires"]) == 0:
 		// The headers of a 304 replace the stored headers (RFC 9111 §4.3.4). The browser's copy is already
 		// private, and adding Cache-Control would erase its max-age or no-cache.
@@ -121,12 +123,7 @@ func AllowsSharing(lines []string) bool {
 }
 
 func forbidsSharing(lines []string) bool {
-	for d := range directives(lines) {
-		if strings.EqualFold(d, "private") || strings.EqualFold(d, "no-store") {
-			return true
-		}
-	}
-	return false
+	return has(lines, "private") || has(lines, "no-store")
 }
 
 // named reports whether a directive has the given name, with or without an argument.
