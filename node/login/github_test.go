@@ -27,7 +27,9 @@ type gitHub struct {
 	emails string         // JSON response of /user/emails; if empty, octocat's addresses
 	fail   map[string]int // error status to return, by API path
 	hidden string         // the API path whose list omits an organization that requires SAML single sign-on
-	scope  string         // the scope that the client requested
+	// parents maps a team to its parent. The user is a direct member of the team platform only.
+	parents map[string]string
+	scope   string // the scope that the client requested
 }
 
 func (g *gitHub) handler() http.Handler {
@@ -94,14 +96,27 @@ func (g *gitHub) handler() http.Handler {
 		}
 		return out
 	})
-	api("/user/teams", func(int, http.ResponseWriter) any {
-		return json.RawMessage(`[{"id":1,"name":"The Platform","slug":"platform","organization":{"login":"acme","id":1}}]`)
-	})
+	team := func(slug string) string {
+		parent := "null"
+		if above, nested := g.parents[slug]; nested {
+			parent = fmt.Sprintf(`{"slug":%q}`, above)
+		}
+		return fmt.Sprintf(`{"slug":%q,"organization":{"login":"acme","id":1},"parent":%s}`, slug, parent)
+	}
+	api("/user/teams", text("", "["+team("platform")+"]"))
+	for _, slug := range g.parents {
+		if slug != "" {
+			api("/orgs/acme/teams/"+slug, text("", team(slug)))
+		}
+	}
 	return mux
 }
 
 func TestGitHubSignInMapsOrganizationsAndTeamsToGroups(t *testing.T) {
 	t.Parallel()
+	nested := map[string]string{"platform": "eng", "eng": "agency", "agency": "contractors"}
+	ancestors := []string{"dev/acme/agency", "dev/acme/contractors", "dev/acme/eng", "dev/acme/platform"}
+
 	for name, test := range map[string]struct {
 		gitHub  gitHub
 		client  string // the client ID; defaults to iapmesh
@@ -132,6 +147,19 @@ func TestGitHubSignInMapsOrganizationsAndTeamsToGroups(t *testing.T) {
 		"a deny in other letter case": {gitHub: gitHub{orgs: []string{"Acme-Corp"}},
 			rules: "allow: [{authenticated: true}]\ndeny: [{groups: [dev/ACME-corp]}]",
 			want:  identityEcho{Email: "octocat@example.com", Groups: []string{"dev/Acme-Corp", "dev/acme/platform"}}},
+		"an allow of an ancestor": {gitHub: gitHub{parents: nested},
+			rules: "allow: [{groups: [dev/acme/contractors]}]",
+			want:  identityEcho{Email: "octocat@example.com", Groups: ancestors, Allowed: true}},
+		"a deny of an ancestor": {gitHub: gitHub{parents: nested},
+			rules: "allow: [{groups: [dev/acme/platform]}]\ndeny: [{groups: [dev/acme/contractors]}]",
+			want:  identityEcho{Email: "octocat@example.com", Groups: ancestors}},
+		"an ancestor that cannot be read": {
+			gitHub: gitHub{parents: nested, fail: map[string]int{"/orgs/acme/teams/agency": 404}},
+			want:   identityEcho{Email: "octocat@example.com", GroupsUnknown: true}},
+		"a parent without a name": {gitHub: gitHub{parents: map[string]string{"platform": ""}},
+			want: identityEcho{Email: "octocat@example.com", GroupsUnknown: true}},
+		"teams in a cycle": {gitHub: gitHub{parents: map[string]string{"platform": "eng", "eng": "platform"}},
+			want: identityEcho{Email: "octocat@example.com", Groups: ancestors[2:], Allowed: true}},
 		"more organizations than it lists": {gitHub: gitHub{orgs: slices.Repeat([]string{"acme"}, 30)},
 			want: identityEcho{Email: "octocat@example.com", GroupsUnknown: true}},
 		"no answer":                          {gitHub: gitHub{fail: map[string]int{"/user": 502}}, refused: http.StatusServiceUnavailable},

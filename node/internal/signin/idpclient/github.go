@@ -21,7 +21,10 @@ import (
 	"github.com/iapmesh/iapmesh/node/signins"
 )
 
-const maxGitHubPages = 20 // each page has up to 100 addresses, organizations or teams
+const (
+	maxGitHubPages     = 20  // each page has up to 100 addresses, organizations or teams
+	maxGitHubAncestors = 200 // teams that a user belongs to only through a child team
+)
 
 // newGitHub returns the Provider for GitHub or a GitHub Enterprise Server. GitHub has no discovery document
 // or ID tokens, so the endpoints come from its documentation
@@ -109,20 +112,25 @@ func (a gitHubAPI) primaryEmail(ctx context.Context) (gitHubEmail, error) {
 	return gitHubEmail{}, err
 }
 
-// groups returns the user's organizations and teams.
-func (a gitHubAPI) groups(ctx context.Context) ([]string, error) {
-	type group struct {
-		Login        string `json:"login"` // set for an organization
-		Slug         string `json:"slug"`  // set for a team
-		Organization struct {
-			Login string `json:"login"`
-		} `json:"organization"`
-	}
+// gitHubGroup is an organization or a team.
+type gitHubGroup struct {
+	Login        string `json:"login"` // set for an organization
+	Slug         string `json:"slug"`  // set for a team
+	Organization struct {
+		Login string `json:"login"`
+	} `json:"organization"`
+	Parent *struct {
+		Slug string `json:"slug"`
+	} `json:"parent"` // nil for a team at the top
+}
 
+// groups returns the user's organizations and teams, including the ancestors of their teams.
+func (a gitHubAPI) groups(ctx context.Context) ([]string, error) {
 	groups := []string{}
+	var teams []gitHubGroup
 	a.noPartial = true
 	for _, list := range []string{"/user/orgs", "/user/teams"} {
-		found, err := gitHubList[group](ctx, a, list)
+		found, err := gitHubList[gitHubGroup](ctx, a, list)
 		if err != nil {
 			return nil, err
 		}
@@ -132,11 +140,53 @@ func (a gitHubAPI) groups(ctx context.Context) ([]string, error) {
 			}
 			if g.Slug != "" {
 				g.Login = g.Organization.Login + "/" + g.Slug
+				teams = append(teams, g)
 			}
 			groups = append(groups, g.Login)
 		}
 	}
-	return groups, nil
+
+	ancestors, err := a.ancestors(ctx, teams)
+	if err != nil {
+		return nil, err
+	}
+	return append(groups, ancestors...), nil
+}
+
+// ancestors returns the other teams above the given teams, as ORGANIZATION/TEAM. GitHub counts the members of
+// a child team as members of these teams (https://docs.github.com/rest/teams/members), but /user/teams has
+// only each team's immediate parent. Each ancestor costs one request.
+func (a gitHubAPI) ancestors(ctx context.Context, teams []gitHubGroup) ([]string, error) {
+	known := map[string]bool{}
+	for _, team := range teams {
+		known[team.Organization.Login+"/"+team.Slug] = true
+	}
+
+	var found []string
+	for _, team := range teams {
+		org := team.Organization.Login
+		for parent := team.Parent; parent != nil && !known[org+"/"+parent.Slug]; {
+			switch {
+			case parent.Slug == "":
+				return nil, fault.New(fault.Unavailable, "a team above %s/%s has no name", org, team.Slug)
+			case len(found) == maxGitHubAncestors:
+				return nil, tooManyGroups(fault.New(fault.Unavailable, "more than %d parent teams", len(found)))
+			}
+			known[org+"/"+parent.Slug] = true
+			found = append(found, org+"/"+parent.Slug)
+
+			var above gitHubGroup
+			path := "/orgs/" + url.PathEscape(org) + "/teams/" + url.PathEscape(parent.Slug)
+			if _, err := a.get(ctx, a.github+path, &above); err != nil {
+				return nil, err
+			}
+			if above.Slug == "" {
+				return nil, fault.New(fault.Unavailable, "%s: the answer is no team", path)
+			}
+			parent = above.Parent
+		}
+	}
+	return found, nil
 }
 
 // gitHubList fetches all pages of a list. It never returns a partial list.
