@@ -10,6 +10,7 @@ import (
 	"github.com/cedar-policy/cedar-go/types"
 
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/text/spelling"
 )
 
 // anyone is the principal for anonymous requests.
@@ -60,12 +61,22 @@ func (s *Set) decideParts(r *Request, rt *route, allowed Decision) Decision {
 	if len(parts) == 0 {
 		return allowed
 	}
+	own := r.Principal.Groups
 	r = withParts(r, parts)
 	d := s.decideUnverified(r, rt, s.evaluate(r, rt))
 	if d.Allow {
 		return allowed
 	}
-	d.Reason += "; a group of this user may be a list with " + strings.Join(parts[:min(len(parts), 3)], " and ")
+
+	names := strings.Join(parts[:min(len(parts), 3)], " and ")
+	listed := func(part string) bool {
+		return !slices.ContainsFunc(own, func(group string) bool { return spelling.Equivalent(group, part) })
+	}
+	if slices.ContainsFunc(parts, listed) {
+		d.Reason += "; a group of this user may be a list with " + names
+	} else {
+		d.Reason += "; this user has " + names + " in another Unicode form"
+	}
 	return d
 }
 

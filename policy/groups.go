@@ -6,14 +6,19 @@ import (
 	"strings"
 
 	"github.com/cedar-policy/cedar-go/types"
+	"golang.org/x/text/unicode/norm"
 
 	"github.com/iapmesh/iapmesh/internal/identity"
 )
 
-// Besides exact equality, a user's group can match a group in a policy in two ways. Some providers ignore
+// Besides exact equality, a user's group can match a group in a policy in three ways. Some providers ignore
 // letter case. Others send a list as a single value, such as "eng,contractors", which is indistinguishable
 // from a name that contains a comma. Such a value is treated as one group, but a request must also be allowed
 // when each of its parts is treated as a group.
+//
+// Finally, Unicode can encode an accented letter as one character, or as a letter and a combining accent. A
+// provider may keep two such names apart, so the other form is treated like a part: it can deny a request,
+// but never allows one. Names are not normalized when they arrive, so applications get the provider's form.
 
 const (
 	separators = `,;|"<>`       // list separators; not space, which many names contain
@@ -27,6 +32,8 @@ type groupIndex struct {
 	anyCase []string            // providers whose groups match in any letter case
 	lower   map[string][]string // groups of the anyCase providers, by lowercase name
 	byPart  map[string][]part   // list parts, keyed by the first element of the name
+
+	decomposed map[string][]string // the groups that are not in Unicode's composed form (NFC), by that form
 }
 
 // part describes how a group that policies name would appear in a list-valued group.
@@ -38,20 +45,30 @@ type part struct {
 
 func newGroupIndex(named map[string]bool, anyCase []string) groupIndex {
 	x := groupIndex{exact: named, anyCase: slices.Clone(anyCase), lower: map[string][]string{},
-		byPart: map[string][]part{}}
+		byPart: map[string][]part{}, decomposed: map[string][]string{}}
 	for _, group := range sortedKeys(named) {
 		if x.ignoresCase(group) {
 			key := strings.ToLower(group)
 			x.lower[key] = append(x.lower[key], group)
 		}
-		for _, owner := range groupPrefixes(group) {
-			name := trimStart(strings.Trim(group[len(owner):], padding+separators))
-			if first, _ := cutPart(name); owner != "" && first != "" {
-				x.byPart[first] = append(x.byPart[first], part{group, owner, name})
-			}
+
+		x.addPart(group, group)
+		if composed := norm.NFC.String(group); composed != group {
+			x.decomposed[composed] = append(x.decomposed[composed], group)
+			x.addPart(group, composed)
 		}
 	}
 	return x
+}
+
+// addPart indexes one form of a group's name as a part of a list.
+func (x *groupIndex) addPart(group, form string) {
+	for _, owner := range groupPrefixes(form) {
+		name := trimStart(strings.Trim(form[len(owner):], padding+separators))
+		if first, _ := cutPart(name); owner != "" && first != "" {
+			x.byPart[first] = append(x.byPart[first], part{group, owner, name})
+		}
+	}
 }
 
 // groupPrefixes returns the possible prefixes of a group's name: PROVIDER/, and also PROVIDER/TENANT/ if the
@@ -136,9 +153,28 @@ func (x *groupIndex) appendSame(to []types.EntityUID, groups []string) []types.E
 	return to
 }
 
-// appendParts appends the groups named in policies that occur as parts of a user's list-valued group. A name
-// may itself contain separators, as LDAP names do.
+// appendParts appends the other groups named in policies that a user's group may stand for: the same name in
+// another Unicode form, and the parts of a list, in any form. It may append a group more than once.
 func (x *groupIndex) appendParts(to []string, group string) []string {
+	start := len(to)
+	to = x.appendListed(to, group)
+
+	composed := norm.NFC.String(group)
+	to = append(to, x.decomposed[composed]...)
+	if composed != group {
+		to = x.appendListed(to, composed)
+		for named := range x.same(composed) {
+			to = append(to, named)
+		}
+	}
+
+	others := slices.DeleteFunc(to[start:], func(named string) bool { return named == group })
+	return to[:start+len(others)]
+}
+
+// appendListed appends the groups named in policies that occur as parts of a list-valued group. A name may
+// itself contain separators, as LDAP names do.
+func (x *groupIndex) appendListed(to []string, group string) []string {
 	for _, owner := range groupPrefixes(group) {
 		for list := group[len(owner):]; owner != "" && list != ""; {
 			first, rest := cutPart(list)
@@ -147,7 +183,7 @@ func (x *groupIndex) appendParts(to []string, group string) []string {
 			}
 			for _, p := range x.byPart[first] {
 				after, hasPrefix := strings.CutPrefix(trimStart(list), p.name)
-				if more, _ := cutPart(after); hasPrefix && more == "" && p.owner == owner && p.group != group {
+				if more, _ := cutPart(after); hasPrefix && more == "" && p.owner == owner {
 					to = append(to, p.group)
 				}
 			}
@@ -158,7 +194,8 @@ func (x *groupIndex) appendParts(to []string, group string) []string {
 }
 
 // parts returns the sorted groups that a route's policies name and that occur only as parts of a user's
-// list-valued groups. It returns nil if group membership cannot cause a denial on the route.
+// list-valued groups, or only in another Unicode form. It returns nil if group membership cannot cause a
+// denial on the route.
 func (x *groupIndex) parts(rt *route, groups []string) (out []string) {
 	if !rt.refusesGroups {
 		return nil
@@ -207,7 +244,7 @@ func (s *Set) Interacting(route string) (groups []string) {
 }
 
 // Names reports whether a user's group can affect a decision, because policies name the group or one of its
-// parts.
+// parts, in any Unicode form.
 func (s *Set) Names(group string) bool {
 	if s == nil {
 		return false
@@ -219,12 +256,15 @@ func (s *Set) Names(group string) bool {
 }
 
 // Parts treats a user's group as a list, because some identity providers send several groups as one value,
-// such as "eng,contractors". It returns the groups in that list that are named in a policy.
+// such as "eng,contractors". It returns the groups in that list that are named in a policy, and the
+// names in policies that are the group in another Unicode form.
 func (s *Set) Parts(group string) []string {
 	if s == nil {
 		return nil
 	}
-	return s.index.appendParts(nil, group)
+	parts := s.index.appendParts(nil, group)
+	slices.Sort(parts)
+	return slices.Compact(parts)
 }
 
 // InGroup reports whether groups contains named, using the same comparison as an allow rule.

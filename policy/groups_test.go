@@ -1,6 +1,7 @@
 package policy_test
 
 import (
+	"fmt"
 	"slices"
 	"strings"
 	"testing"
@@ -142,6 +143,46 @@ func TestGroupsOfCaseInsensitiveProviderMatchInAnyCase(t *testing.T) {
 	}
 	if groups := member.Principal.Groups; !s.InGroup(groups, "okta/ACME-CORP") || exact.InGroup(groups, "okta/ACME-CORP") {
 		t.Error("InGroup with another letter case must match only in the case-insensitive set")
+	}
+}
+
+func TestDenyRuleMatchesGroupInEveryUnicodeForm(t *testing.T) {
+	t.Parallel()
+	const forbid = `@id("x") forbid (principal in Group::"okta/NAME", action, resource);`
+	const unless = `@id("x") permit (principal, action, resource) unless { principal in Group::"okta/NAME" };`
+	// Composed, decomposed, decomposed in another order, and mixed.
+	forms := []string{"vi\u1ec7t-\u00e0", "vie\u0323\u0302t-a\u0300", "vie\u0302\u0323t-a\u0300",
+		"vi\u1ec7t-a\u0300"}
+
+	for _, written := range forms {
+		rule, everyone := `[{groups: [okta/`+written+`]}]`, `[{authenticated: true}]`
+		allows := compile(t, wiki(t, rule, `[{groups: [okta/guests]}]`, ""))
+		denying := []*policy.Set{
+			compile(t, wiki(t, everyone, rule, "")),
+			compile(t, wiki(t, everyone, `[]`, strings.Replace(forbid, "NAME", written, 1))),
+			compile(t, wiki(t, `[]`, `[]`, strings.Replace(unless, "NAME", written, 1))),
+		}
+
+		for _, sent := range forms {
+			t.Run(fmt.Sprintf("%+q sent as %+q", written, sent), func(t *testing.T) {
+				wantConsistentDecision(t, allows, anaReads(inGroups(sent)), sent == written)
+
+				for _, s := range denying {
+					wantConsistentDecision(t, s, anaReads(inGroups("viet-a")), true)
+					for _, group := range []string{sent, "eng," + sent} {
+						wantConsistentDecision(t, s, anaReads(inGroups(group)), false)
+						if !s.Names("okta/" + group) {
+							t.Errorf("Names(%+q) = false, want a session with many groups to keep it", group)
+						}
+					}
+				}
+
+				reason := denying[0].Decide(anaReads(inGroups(sent))).Reason
+				if strings.Contains(reason, "another Unicode form") == (sent == written) {
+					t.Errorf("reason = %q, want it to mention the form only if that differs", reason)
+				}
+			})
+		}
 	}
 }
 

@@ -82,6 +82,9 @@ func (t typoCheck) hazard(d Document, m mention) (Hazard, bool) {
 
 	why, meant := m.Misspelling(t.users)
 	why = cmp.Or(why, m.personAsGroup(d.Spec, t.users))
+	if m.isOtherFormOf(meant) {
+		return Hazard{}, false
+	}
 	// A resource that denies both spellings misses nobody.
 	if why == "" || !c.denies(d.Ref(), m.Text) || meant != "" && c.denies(d.Ref(), meant) {
 		return Hazard{}, false
@@ -103,6 +106,11 @@ func (c *Configuration) denies(ref Ref, name string) bool {
 		return slices.ContainsFunc(deniableMentions(r), func(m mention) bool { return m.Text == name })
 	}
 	return ref.Kind == "Policy" && c.Policy.Excludes(ref.Name, name)
+}
+
+// isOtherFormOf reports whether m is a user's group in another Unicode form, which a deny still matches.
+func (m mention) isOtherFormOf(group string) bool {
+	return m.Kind == spelling.Group && group != "" && spelling.Equivalent(group, m.Text)
 }
 
 func (m mention) mayDeny() bool { return m.field == "cedar" || strings.HasPrefix(m.field, "deny") }

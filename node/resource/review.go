@@ -127,6 +127,10 @@ func (c *Configuration) ReviewContext(ctx context.Context, ch Change) (finding.L
 				}
 			}
 
+			if strings.HasPrefix(m.field, "deny") && m.isOtherFormOf(users.Alike(m.Name)) {
+				continue
+			}
+
 			warning := cmp.Or(c.nameWarning(d.Spec, m), v.doubt, m.personAsGroup(d.Spec, users))
 			if warning == "" && (ch.Again || changed(d.Ref())) {
 				warning = m.Typo(users)

@@ -19,7 +19,8 @@ func TestReviewReturnsErrorsOnlyForChangedResources(t *testing.T) {
 		return "---\nkind: Policy\nname: p\ncedar: |\n  @id(\"p\") forbid (principal is User, action, resource) " +
 			"when { " + when + " };\n"
 	}
-	known := []identity.Identity{{Subject: "okta/1", Email: "zoe@example.com", Groups: []string{"okta/eng", "okta/odd "}}}
+	known := []identity.Identity{{Subject: "okta/1", Email: "zoe@example.com",
+		Groups: []string{"okta/eng", "okta/odd ", "okta/inte\u0301rim"}}}
 	const upstream = "---\nkind: Route\nname: u\nhosts: [u.example.com]\nupstreams: "
 	const settings = "---\nkind: Settings\nname: mesh\nissuer: https://a.example.com\n" +
 		"sign_in_host: a.example.com\n"
@@ -43,6 +44,8 @@ func TestReviewReturnsErrorsOnlyForChangedResources(t *testing.T) {
 		{upstream + `[{url: "http://10.0.0.5:80800"}]`, "upstreams[0].url: the port must be", false},
 		{upstream + `[{url: "http://10.0.0.5:65535"}]`, "", false},
 		{`deny: [{groups: [okta/Eng]}]`, `did you mean "okta/eng"`, true},
+		{"deny: [{groups: [okta/int\u00e9rim]}]", "", false},
+		{forbid("principal in Group::\"okta/int\u00e9rim\""), "no known user has it", false},
 		{`deny: [{groups: [okat/eng]}]`, `did you mean "okta"`, true},
 		{`deny: [{groups: [“okta/eng”]}]`, `write "okta/eng"`, true},
 		{`deny: [{users: ["okta/1 "]}]`, `write "okta/1"`, true},

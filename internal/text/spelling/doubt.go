@@ -90,6 +90,10 @@ func (k *Known) Alike(n Name) string {
 	return ""
 }
 
+// Equivalent reports whether two names are equal apart from how Unicode encodes them, such as with composed
+// or decomposed accents.
+func Equivalent(a, b string) bool { return norm.NFC.String(a) == norm.NFC.String(b) }
+
 // AccountOf returns the account of the user that n identifies as PROVIDER/ADDRESS, or "" if it is unknown.
 func (k *Known) AccountOf(n Name) string { return k.accounts[Lower(n.Text)] }
 
