@@ -88,6 +88,27 @@ func deactivateAna(t *testing.T, leader *nodetest.Region) {
 	}
 }
 
+func TestDeactivationAtCutOffProxySurvivesRestart(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west")
+	leader, proxy := mesh.In("eu-west"), mesh.AddNode("us-east", "proxy")
+	ana, bob := proxy.SignIn("ana@example.com"), proxy.SignIn("bob@example.com")
+	scenario.AwaitEmptyOutbox(mesh, proxy)
+
+	mesh.Cut(proxy.Name)
+	status, body := proxy.SCIM(http.MethodPost, "Users", `{"userName": "ana@example.com", "active": false}`)
+	if status != http.StatusTooManyRequests {
+		t.Fatalf("deactivation without a leader: got status %d with body %q, want 429", status, body)
+	}
+	proxy.Stop()
+	leader.EventuallyServes(ana)
+
+	mesh.Heal(proxy.Name)
+	proxy.Start()
+	leader.EventuallyRefuses(ana)
+	leader.Serves(bob, http.StatusOK)
+}
+
 func TestDeactivationEndsSignInThatProxyNeverReportedToLeader(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")

@@ -30,6 +30,10 @@ const (
 	// from a single address.
 	passOnEach  = 50 * time.Millisecond
 	passOnBurst = 100
+
+	// scimRetryAfter is the Retry-After of a SCIM request that needs the leader, in seconds. Okta retries only
+	// ten times, and a search cannot be queued.
+	scimRetryAfter = "120"
 )
 
 // forwardedPaths lists the paths under a provider's name that proxies forward to Reports.
@@ -42,7 +46,8 @@ func (v *visit) mayAskLeader() bool {
 }
 
 // forwardReport forwards a provider's request to the leader and relays the response. If there is no leader,
-// it tells the provider to retry.
+// it queues the request, because not every provider retries. It still tells the provider to retry, because
+// no session has ended yet, and the queue can be lost with this node.
 func (v *visit) forwardReport(rest string) {
 	name, path, _ := strings.Cut(strings.TrimPrefix(rest, "/"), "/")
 	kind, _, _ := strings.Cut(path, "/")
@@ -85,23 +90,28 @@ func (v *visit) forwardReport(rest string) {
 		}
 	}
 
+	if kind == "frontchannel_logout" {
+		v.evictPages()
+	}
+
 	resp, err := v.askLeader(req)
-	// Providers retry SCIM requests and shared signals. Browsers do not retry a logout, and neither does
-	// Keycloak (ResourceAdminManager.java in its source).
-	if strings.HasSuffix(kind, "_logout") && outbox.ShouldRetry(resp, err) {
-		v.cfg.Outbox.RetryLogout(v.HTTP.Context(), req)
+	switch {
+	case strings.HasSuffix(kind, "_logout"):
+		if outbox.ShouldRetry(resp, err) {
+			v.cfg.Outbox.RetryLogout(v.HTTP.Context(), req)
+		}
+	// A 429 from the leader is not queued: it limits how many sessions a provider can end by mistake.
+	case err != nil || resp.Status == http.StatusServiceUnavailable:
+		if answered := v.standInForLeader(req); answered {
+			return
+		}
+		if err == nil && kind == "scim" {
+			err = fault.New(fault.Unavailable, "the leader responded: %.300s", resp.Body)
+		}
 	}
 
 	if err != nil {
-		status := http.StatusServiceUnavailable
-		if fault.Is(err, fault.Exhausted) {
-			status = http.StatusTooManyRequests
-		}
-		v.quiet.WarnContext(v.HTTP.Context(), "cannot forward an identity provider's notification to the "+
-			"leader; the provider must retry", "provider",
-			name, "error", err)
-		v.Writer.Header().Set(retryAfter, idpevents.RetryAfter)
-		http.Error(v.Writer, "try again later", status)
+		v.askToRetry(name, kind, err)
 		return
 	}
 
@@ -110,6 +120,41 @@ func (v *visit) forwardReport(rest string) {
 	}
 	v.Writer.WriteHeader(int(resp.Status))
 	_, _ = v.Writer.Write(resp.Body) // fails only if the client has disconnected
+}
+
+// standInForLeader answers a SCIM request or a shared signal if that needs no leader, and reports whether it
+// did. Otherwise it queues the request, unless the request only reads.
+func (v *visit) standInForLeader(req *iapmeshv1.ServeProviderRequest) (answered bool) {
+	// The provider may have stopped waiting by now.
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(v.HTTP.Context()), passOnFor)
+	defer cancel()
+
+	switch progress := v.standby.Serve(ctx, v.Writer, req); {
+	case progress == idpevents.Answered:
+		return true
+	case req.Method == http.MethodGet:
+	case progress == idpevents.Verified:
+		v.cfg.Outbox.RetryReport(ctx, req)
+	default:
+		v.cfg.Outbox.RetryLogout(ctx, req)
+	}
+	return false
+}
+
+// askToRetry responds to a provider whose request the leader could not handle.
+func (v *visit) askToRetry(provider, kind string, err error) {
+	v.quiet.WarnContext(v.HTTP.Context(), "cannot forward an identity provider's notification to the leader",
+		"provider", provider, "error", err)
+
+	status, after := http.StatusServiceUnavailable, idpevents.RetryAfter
+	switch {
+	case fault.Is(err, fault.Exhausted):
+		status = http.StatusTooManyRequests
+	case kind == "scim": // Okta retries only after 429
+		status, after = http.StatusTooManyRequests, scimRetryAfter
+	}
+	v.Writer.Header().Set(retryAfter, after)
+	http.Error(v.Writer, "try again later", status)
 }
 
 func (v *visit) askLeader(req *iapmeshv1.ServeProviderRequest) (*iapmeshv1.ServeProviderResponse, error) {

@@ -51,6 +51,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/internal/signin/grace"
 	"github.com/iapmesh/iapmesh/node/internal/signin/idpclient"
+	"github.com/iapmesh/iapmesh/node/internal/signin/idpevents"
 	"github.com/iapmesh/iapmesh/node/internal/signin/outbox"
 	"github.com/iapmesh/iapmesh/node/internal/signin/seen"
 	"github.com/iapmesh/iapmesh/node/internal/signin/stepup"
@@ -179,6 +180,7 @@ type Login struct {
 	cfg      Config
 	env      *web.Env
 	mcp      *mcpauth.Server
+	standby  *idpevents.Standby
 	keys     grace.Cache
 	seen     *seen.Set
 	metrics  *metrics
@@ -228,9 +230,10 @@ func New(cfg Config) (*Login, error) {
 		}
 	}
 
+	client := idpclient.New(cfg.Secrets, cfg.Logger, cfg.Now)
 	l := &Login{
-		client: idpclient.New(cfg.Secrets, cfg.Logger, cfg.Now),
-		cfg:    cfg, seen: seen.New(maxSeen), metrics: newMetrics(cfg.Registerer),
+		client: client, standby: idpevents.NewStandby(client, cfg.Views, cfg.Now),
+		cfg: cfg, seen: seen.New(maxSeen), metrics: newMetrics(cfg.Registerer),
 		renewals:   renewals{of: map[renewalID]*renewal{}},
 		forwarding: make(chan struct{}, passOnAtOnce), quiet: retrylog.Limit(cfg.Logger),
 		confirmations:   confirmations{bySession: map[string]confirmedCheck{}},

@@ -221,7 +221,7 @@ func (rs *Reports) handleSets(
 			if err != nil {
 				return err
 			}
-			return rs.signal(ctx, p, raw)
+			return rs.signal(ctx, p, raw, rs.Now())
 		})
 		switch status := rs.outcome(ctx, provider, kindSignal, err); {
 		case err == nil:

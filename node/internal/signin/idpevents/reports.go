@@ -101,6 +101,11 @@ func (rs *Reports) Handle(mux *http.ServeMux) {
 	mux.HandleFunc("GET /{provider}/frontchannel_logout", rs.frontChannelLogout)
 	mux.HandleFunc("GET /{provider}"+PathSAMLSignOut, rs.signOutSAML)
 	mux.HandleFunc("POST /{provider}"+PathSAMLSignOut, rs.signOutSAML)
+	rs.handleAccountReports(mux)
+}
+
+// handleAccountReports registers the endpoints for shared signals and SCIM.
+func (rs *Reports) handleAccountReports(mux *http.ServeMux) {
 	mux.HandleFunc("POST /{provider}/events", rs.receiveSignal)
 	mux.HandleFunc("/{provider}/scim/v2/{kind}", rs.scim)
 	mux.HandleFunc("/{provider}/scim/v2/{kind}/{id}", rs.scim)
@@ -217,9 +222,9 @@ func (rs *Reports) logOut(ctx context.Context, provider, raw string, received ti
 	})
 }
 
-// receivedAt returns the time at which to validate a logout request. Such requests expire within minutes, but
-// may have waited longer in a proxy's outbox. The header is trustworthy because proxies do not forward it
-// from clients.
+// receivedAt returns the time at which to validate a report. A report can expire within minutes, but may have
+// waited longer in a proxy's outbox. The header is trustworthy because proxies do not forward it from
+// clients.
 func (rs *Reports) receivedAt(r *http.Request) time.Time {
 	now := rs.Now()
 	seconds, err := strconv.ParseInt(r.Header.Get(HeaderReceived), 10, 64)

@@ -99,7 +99,7 @@ func (rs *Reports) receiveSignal(w http.ResponseWriter, r *http.Request) {
 
 	if err == nil {
 		body, _ := io.ReadAll(r.Body) // cannot fail, because the body is in memory
-		err = rs.signal(r.Context(), p, string(body))
+		err = rs.signal(r.Context(), p, string(body), rs.receivedAt(r))
 	}
 
 	status := rs.outcome(r.Context(), provider, kindSignal, err)
@@ -119,8 +119,8 @@ func (rs *Reports) transmitter(ctx context.Context, provider string) (*sender, e
 }
 
 // signal verifies an event and ends the sessions that it identifies.
-func (rs *Reports) signal(ctx context.Context, p *sender, raw string) error {
-	t, err := readReport(ctx, p.signals.keys, raw, rs.Now())
+func (rs *Reports) signal(ctx context.Context, p *sender, raw string, received time.Time) error {
+	t, err := readReport(ctx, p.signals.keys, raw, received)
 	switch {
 	case err != nil:
 		return err

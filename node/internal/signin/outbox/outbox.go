@@ -1,6 +1,6 @@
 // Package outbox is a proxy's durable queue of requests for the leader: sign-ins, sign-outs, MCP token
-// revocations, and logout requests from identity providers. It retries each request until the leader accepts
-// it.
+// revocations, and logout requests, deactivations and signals from identity providers. It retries each
+// request until the leader accepts it.
 //
 // Each entry is an encrypted file, written before the first attempt. Delivery is at least once and unordered,
 // so the leader must handle duplicates and a sign-in that arrives after its sign-out (see node/signins).
@@ -143,6 +143,8 @@ func (o *Outbox) fullnessLocked() float64 {
 func (o *Outbox) hasRoomLocked(e *entry) bool {
 	pending := len(o.queues[e.Kind].entries)
 	switch {
+	case e.Kind == kindProviderReport: // has its own limits, so that a provider cannot block sign-ins
+		return pending < maxSignOuts && len(e.payload) <= maxEntrySize && o.queues[e.Kind].bytes < fullBytes
 	case !e.Kind.verified():
 		return pending < maxUnverified && len(e.payload) <= maxUnverifiedSize
 	case len(e.payload) > maxEntrySize:

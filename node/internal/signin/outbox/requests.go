@@ -38,11 +38,12 @@ const (
 	kindUnverifiedSignOut    kind = "unverified_sign_out"   // RenewSessionRequest
 	kindUnverifiedDisconnect kind = "unverified_disconnect" // EndConsentRequest
 	kindProviderLogout       kind = "provider_logout"       // ServeProviderRequest
+	kindProviderReport       kind = "provider_report"       // ServeProviderRequest
 )
 
 func kinds() []kind {
 	return []kind{kindSignIn, kindSignOut, kindDisconnect, kindUnverifiedSignOut, kindUnverifiedDisconnect,
-		kindProviderLogout}
+		kindProviderLogout, kindProviderReport}
 }
 
 // verified reports whether the proxy has verified that requests of this kind refer to a real session.
@@ -171,7 +172,15 @@ func (o *Outbox) EndConsent(ctx context.Context, req *iapmeshv1.EndConsentReques
 	return o.send(ctx, e)
 }
 
-// RetryLogout queues an identity provider's logout request that the leader could not handle.
+// RetryReport queues a deactivation or a shared signal that the leader could not handle, and that the proxy
+// has verified. Unauthenticated callers cannot use up the room for such reports.
+func (o *Outbox) RetryReport(ctx context.Context, req *iapmeshv1.ServeProviderRequest) {
+	if e, err := o.newEntry(header{Kind: kindProviderReport}, req); err == nil {
+		o.post(ctx, e)
+	}
+}
+
+// RetryLogout is like RetryReport, for an identity provider's request that the proxy has not verified.
 func (o *Outbox) RetryLogout(ctx context.Context, req *iapmeshv1.ServeProviderRequest) {
 	if e, err := o.newEntry(header{Kind: kindProviderLogout}, req); err == nil {
 		o.post(ctx, e)
@@ -212,7 +221,7 @@ func (o *Outbox) deliver(ctx context.Context, e *entry) error {
 		return call(ctx, e, &iapmeshv1.RenewSessionRequest{}, o.verifySignOut)
 	case kindDisconnect, kindUnverifiedDisconnect:
 		return call(ctx, e, &iapmeshv1.EndConsentRequest{}, o.deliverDisconnect)
-	case kindProviderLogout:
+	case kindProviderLogout, kindProviderReport:
 		received := map[string]string{idpevents.HeaderReceived: strconv.FormatInt(e.Created.Unix(), 10)}
 		return call(ctx, e, &iapmeshv1.ServeProviderRequest{Header: received}, o.deliverLogout)
 	}
@@ -255,7 +264,7 @@ func (o *Outbox) deliverDisconnect(ctx context.Context, req *iapmeshv1.EndConsen
 func (o *Outbox) deliverLogout(ctx context.Context, req *iapmeshv1.ServeProviderRequest) error {
 	resp, err := o.cfg.Leader.ServeProvider(ctx, req)
 	if err == nil && ShouldRetry(resp, nil) {
-		return fault.New(fault.Internal, "the leader responded to a logout request with status %d", resp.Status)
+		return fault.New(fault.Internal, "the leader responded to a provider's request with %d", resp.Status)
 	}
 	return err
 }
