@@ -45,6 +45,7 @@ func TestPrivateProxyRejoinsAfter90DaysAndControlNodeReplacement(t *testing.T) {
 	old, front := mesh.In("old"), mesh.AddNode("front", "proxy")
 	entrance := front.Config().Listen.Proxy
 	config := strings.Replace(scenario.WithEntrance(mesh, entrance), "authenticated: true", "anyone: true", 1)
+	config = allowStale(config)
 	mesh.Apply(config)
 
 	site := func(name, entrance string) *nodetest.Region {
@@ -172,7 +173,7 @@ func TestExpiredProxyMovedToNewKeyGetsNoRequestsUntilItRejoins(t *testing.T) {
 	control, front := mesh.In("eu-west"), mesh.AddNode("front", "proxy")
 	plant := mesh.AddNodeWith("plant", nodetest.NodeOptions{DialOut: true, Key: mesh.IssuePrivateKey("plant", "echo")})
 	mesh.Apply(strings.NewReplacer("upstreams: [{", "upstreams: [{region: plant, ",
-		"authenticated: true", "anyone: true").Replace(mesh.Configuration()))
+		"authenticated: true", "anyone: true").Replace(allowStale(mesh.Configuration())))
 
 	visitor := mesh.Program("visitor", "")
 	status := func() int { return visitor.Poll(front, nodetest.EchoHost, "/whoami") }
@@ -192,7 +193,8 @@ func TestExpiredProxyMovedToNewKeyGetsNoRequestsUntilItRejoins(t *testing.T) {
 
 	mesh.Cut("eu-west")
 	plant.Start()
-	plant.AwaitReady() // the proxy's local view does not have the new key yet
+	mesh.Drift(time.Minute) // ends the wait for the current state
+	plant.AwaitReady()      // the proxy's local view does not have the new key yet
 	if got := status(); got != http.StatusBadGateway {
 		t.Errorf("status before the expired proxy has rejoined = %d, want 502", got)
 	}

@@ -202,6 +202,7 @@ func TestSignedDenialStaysInForceAfterRestartWithWrongClock(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	edge := mesh.AddNode("edge", "proxy")
+	mesh.Apply(allowStale(mesh.Configuration()))
 	bob := edge.SignIn("bob@example.com")
 	denial := mesh.SignDenial(keyring.Denial{Kind: keyring.DenySubject, Value: bob.Subject})
 	mesh.In("eu-west").Stop()
@@ -213,6 +214,7 @@ func TestSignedDenialStaysInForceAfterRestartWithWrongClock(t *testing.T) {
 	edge.Stop()
 	edge.Jump(oneDay)
 	edge.Start()
+	edge.Drift(time.Minute) // ends the wait for the current state
 	edge.AwaitReady()
 	edge.Jump(-oneDay)
 	edge.Serves(bob, http.StatusUnauthorized)

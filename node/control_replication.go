@@ -61,14 +61,15 @@ func followerScope(v *state.View, node string) (version string, admit func(key s
 }
 
 // mayFollow returns an error if a node must not replicate the state: it is not trusted, it has expired and
-// must recover first, or it lacks a feature in use and would misread the state.
+// must recover first, or it lacks a feature in use and would misread the state. An expired control node may
+// follow, as it may in Raft: behind a cut link, it cannot report, and expires although it is serving users.
 func (s *viewSource) mayFollow(node string) error {
 	v := s.Load()
 	if v == nil {
 		return fault.New(fault.Unavailable, "this node has no view of the mesh yet")
 	}
 	n := v.Keyring.Nodes[node]
-	if n == nil || !n.Trusted() || n.State == keyring.NodeExpired {
+	if n == nil || !n.Trusted() || n.State == keyring.NodeExpired && !n.HasRole(keyring.RoleControl) {
 		return fault.New(fault.Denied, "node %s may not replicate the state", node)
 	}
 	return provision.CheckNodeFeatures(v, n.Features)
@@ -120,6 +121,7 @@ func (c *controlRole) openCatchUp(ctx context.Context) (err error) {
 	c.catchUp, err = catchup.Open(ctx, catchup.Config{
 		DataDir: c.config.DataDir, Identity: c.id, Engine: c.engine.store, Views: c.views.Source,
 		Sources: c.leader.sources, MissesCommits: c.missesCommits, Logger: c.quiet, Now: c.env.Now,
+		Adopted: c.views.adopted,
 	})
 	if err != nil {
 		return err

@@ -86,6 +86,7 @@ func (c *controlRole) relayStatus(nodes grpc.ServiceRegistrar) {
 	config := statusrelay.Config{
 		NodeID: c.id.NodeID, Views: c.views.Source, ViewAge: c.views.freshness.Age, Now: c.env.Now,
 		Connect: c.network.connectOnce, Authorize: c.authorizeStatus, EngineHealth: func() error { return nil },
+		TimeLeft: c.views.timeLeft,
 	}
 	if c.engine.etcd != nil {
 		config.EngineHealth = c.engine.etcd.Healthy
@@ -148,6 +149,7 @@ func (c *controlRole) serveConsole(ctx context.Context, box *outbox.Outbox) erro
 		SignIns: c.signIns, Login: login.NewDirect(c.member, c.logger, c.env.Now), Leader: leader,
 		Aggregator: c.network.dialAggregator, AuditLog: c.auditLog, Refusals: consoleRefusals{c.auditLog},
 		Connections: c.connections, ReportSignIn: box.AdminSignIn, DialProxy: c.network.dialNode,
+		TimeLeft:    c.views.timeLeft,
 		Certificate: certificates.GetCertificate, Logger: c.quiet, Registerer: c.registry, Now: c.env.Now,
 		AdminSessions: iapmeshv1.NewAdminSessionServiceClient(rpc.Conn(c.leader.client.CallConn)),
 		Entry:         c.engine.store.Get,

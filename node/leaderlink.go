@@ -38,7 +38,7 @@ func newLeaderLink(
 	config := membership.Config{ // connectCallbacks sets Describe, UploadLog and Leads
 		Identity: l.id, Presented: l.cert, Dialer: dialer, Leader: l.client, Source: views.Source,
 		Freshness: views.freshness, Via: l.via, JoinAddresses: l.config.joinAddresses(), NetDial: l.env.NetDial,
-		Logger: l.logger, Quiet: l.quiet, Now: l.env.Now, Ending: l.stop.fail,
+		Logger: l.logger, Quiet: l.quiet, Now: l.env.Now, Ending: l.stop.fail, Adopted: views.adopted,
 	}
 	if engine.raft != nil {
 		config.Votes = engine.raft.Started

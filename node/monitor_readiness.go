@@ -14,6 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/internal/fleet/report"
 	"github.com/iapmesh/iapmesh/node/membership"
+	"github.com/iapmesh/iapmesh/node/resource"
 )
 
 // readiness computes the status for both /readyz and the gRPC health service. The node is ready if why is
@@ -65,6 +66,9 @@ func (m *monitor) unready() []string {
 	}
 	if err := m.leader.membership.OldView(); err != nil {
 		why = append(why, err.Error())
+	}
+	if s := m.staleness(); s.AllStopped() {
+		why = append(why, noCurrentState+s.String())
 	}
 	if problem := m.rolloutGate.trouble(); problem != "" {
 		why = append(why, problem)
@@ -121,6 +125,9 @@ func (m *monitor) readinessWarnings() []string {
 	if problem, serves := m.replicationTrouble(); problem != "" && serves {
 		out = append(out, problem)
 	}
+	if s := m.staleness(); s.String() != "" && !s.AllStopped() {
+		out = append(out, noCurrentState+s.String())
+	}
 
 	// Include clock warnings here, because "iapmesh status" cannot show them if a wrong clock makes all
 	// administrator profiles appear expired.
@@ -161,6 +168,18 @@ func (m *monitor) readinessWarnings() []string {
 	return out
 }
 
+const noCurrentState = "no control node is sending this node the current state: "
+
+// staleness returns what max_staleness does to this node's routes. It returns the zero value if the node is
+// no proxy, or receives the current state.
+func (m *monitor) staleness() resource.Staleness {
+	v := m.views.Load()
+	if v == nil || m.proxy == nil || v.Keyring.Nodes[m.id.NodeID] == nil {
+		return resource.Staleness{}
+	}
+	return m.views.staleness(v.Keyring.Nodes[m.id.NodeID].RouteSelector)
+}
+
 func (m *monitor) auditStoreTrouble() string {
 	if m.aggregator == nil {
 		return ""
@@ -170,7 +189,7 @@ func (m *monitor) auditStoreTrouble() string {
 
 // replicationTrouble explains why this control node is not receiving changes, and reports whether the node
 // stays ready. A node that is also a proxy stays ready if there is no leader, because taking all such nodes
-// out of service would take every application down.
+// out of service would take every application down before max_staleness does.
 func (m *monitor) replicationTrouble() (problem string, serves bool) {
 	if m.engine.etcd != nil {
 		if err := m.engine.etcd.Healthy(); err != nil {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"math"
 	"net"
 	"net/http"
 	"time"
@@ -110,6 +111,9 @@ func (m *monitor) nodeMetrics() []prometheus.Collector {
 				}
 				return age.Seconds()
 			}),
+		gauge("iapmesh_staleness_left_seconds",
+			"Time until max_staleness stops this proxy's next route; 0 if no further route will stop, and +Inf "+
+				"while the state is current or no route is affected.", m.stalenessLeft),
 		gauge("iapmesh_view_revision_index", "Index of the revision that this node serves.",
 			func() float64 { return float64(m.views.InForce().Index) }),
 		gauge("iapmesh_clock_offset_seconds",
@@ -146,6 +150,14 @@ func (m *monitor) nodeMetrics() []prometheus.Collector {
 		gauge("iapmesh_provisioning_key_expiry_timestamp_seconds",
 			"When the next provisioning key that can still be used expires; 0 if there is none.", m.nextKeyExpiry),
 	}
+}
+
+func (m *monitor) stalenessLeft() float64 {
+	s := m.staleness()
+	if s.Stopped+s.Pending == 0 {
+		return math.Inf(1)
+	}
+	return s.Next.Seconds()
 }
 
 func (m *monitor) nextKeyExpiry() float64 {

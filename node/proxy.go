@@ -99,11 +99,11 @@ func (p *proxyRole) addSignIn() error {
 	}
 
 	p.live = session.NewLive(session.LiveConfig{Node: p.id.NodeID, Registerer: p.registry, Now: p.env.Now,
-		Sweeps: p.env.Sweeps, Check: p.outbox.Check, PartialGroups: true})
+		Sweeps: p.env.Sweeps, Check: p.outbox.Check, PartialGroups: true, Age: p.views.servedAge})
 	p.verifier = session.NewVerifier(session.Config{Registerer: p.registry, Now: p.env.Now,
 		Check: p.outbox.Check, PartialGroups: true})
 	p.signIn, err = login.New(login.Config{
-		Node: p.id.NodeID, Region: p.config.Region, Views: p.views.Source, Age: p.views.freshness.Age,
+		Node: p.id.NodeID, Region: p.config.Region, Views: p.views.Source, Age: p.views.servedAge,
 		Minter: session.NewMinter(keys, p.env.Now), Verifier: p.verifier, Secrets: p.member, Outbox: p.outbox,
 		AuditLog: p.auditLog, Refusals: p.auditLog.refusals, Leader: leader, Grants: leader, Consents: leader,
 		RenewOpen: leader.RenewOpen, RenewUndelivered: leader.RenewUndelivered,
@@ -135,7 +135,7 @@ func (p *proxyRole) addServer() (err error) {
 	issuer := assertion.NewIssuer(assertion.Config{Node: p.id.NodeID, Secrets: p.member, Registerer: p.registry,
 		Now: p.env.Now, Logger: p.quiet})
 	p.server, err = proxy.New(proxy.Config{
-		Node: p.id.NodeID, Region: p.config.Region, Views: p.views.Source, Age: p.views.freshness.Age,
+		Node: p.id.NodeID, Region: p.config.Region, Views: p.views.Source, Age: p.views.servedAge,
 		Second: p.leader.isDuplicate, OldView: p.leader.membership.OldView,
 		Verifier: p.verifier, Services: services, Live: p.live, SignIn: p.signIn, RenewOpen: p.signIn.RenewOpen,
 		Issuer: issuer, Secrets: p.member, Spool: p.auditLog.spool, Refusals: p.auditLog.refusals,

@@ -13,12 +13,14 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/peer"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/internal/followsource"
 	"github.com/iapmesh/iapmesh/internal/release/migrate"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/console"
 	"github.com/iapmesh/iapmesh/node/control"
 	"github.com/iapmesh/iapmesh/node/control/provision"
 	"github.com/iapmesh/iapmesh/node/internal/admin/adminsession"
+	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -28,7 +30,8 @@ import (
 // returns nil until the first view arrives.
 type viewSource struct {
 	*state.Source
-	freshness *state.Freshness
+	freshness *state.Freshness // the age of the engine's state
+	adopted   *state.Freshness // the age of a control node's copy; see package catchup
 	now       func() time.Time
 
 	input migrate.Watcher   // set by openEngine
@@ -39,8 +42,42 @@ func newViewSource(logger *slog.Logger, now func() time.Time) *viewSource {
 	s := &viewSource{now: now}
 	s.Source = state.NewSource(&s.input, logger, func(v *state.View) { s.apply(v) })
 	s.freshness = state.NewFreshness(s.Source, now)
+	s.adopted = state.NewAdoptedFreshness(s.Source, now)
 	return s
 }
+
+// servedAge returns the age of the state by which the node authorizes users, or false if the age is unknown.
+// On a control node behind a cut link, that state is newer than the engine's state.
+func (s *viewSource) servedAge() (time.Duration, bool) {
+	age, known := s.freshness.Age()
+	if known && age < time.Second {
+		return age, true
+	}
+	if adopted, ok := s.adopted.Age(); ok && (!known || adopted < age) {
+		return adopted, true
+	}
+	return age, known
+}
+
+// staleness returns what max_staleness does to the routes that a selector matches. It returns the zero value
+// while the node receives the current state.
+func (s *viewSource) staleness(selector string) resource.Staleness {
+	age, known := s.servedAge()
+	v := s.Load()
+	if v == nil {
+		return resource.Staleness{}
+	}
+
+	out := v.Config.Staleness(selector, age, known)
+	if out.Stopped == 0 && age < followsource.StaleAfter {
+		return resource.Staleness{}
+	}
+	return out
+}
+
+// timeLeft describes when the mesh's routes stop on a proxy whose state is as old as this node's state. It
+// returns "" if they do not stop.
+func (s *viewSource) timeLeft() string { return s.staleness("").String() }
 
 // Snapshot returns the newest view's keyring, or nil if there is no view yet.
 func (s *viewSource) Snapshot() *keyring.Snapshot {

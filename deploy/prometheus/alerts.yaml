@@ -109,8 +109,8 @@ groups:
             {{ if eq $value 0.0 -}}
             No node responds to Prometheus. Unless only monitoring has failed, users cannot reach any application.
             {{- else -}}
-            The control plane cannot accept changes or joins. Users keep access, but routes with max_staleness deny it
-            once that limit is exceeded.
+            The control plane cannot accept changes or joins. Users keep access until each route's max_staleness,
+            which is a day by default.
             {{- end }}
           runbook_url: https://github.com/iapmesh/iapmesh/blob/main/docs/runbooks/alerts.md#iapmeshnoleader
 
@@ -143,8 +143,23 @@ groups:
           summary: '{{ $labels.instance }} has no connection to the leader'
           description: >-
             The node is serving from its last known state, so newly revoked users can still get access through it.
-            Routes with max_staleness deny all requests.
+            Each route denies all requests once its max_staleness is exceeded.
           runbook_url: https://github.com/iapmesh/iapmesh/blob/main/docs/runbooks/alerts.md#iapmeshnodecutoff
+
+      # The outage has already paged. This alert adds the deadline, once for each mesh.
+      - alert: IapmeshStalenessDeadline
+        expr: min by (job) (iapmesh_staleness_left_seconds) < +Inf
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            {{ if eq $value 0.0 -}}
+            A proxy of {{ $labels.job }} has stopped serving routes
+            {{- else -}}
+            A proxy of {{ $labels.job }} stops serving a route in {{ $value | humanizeDuration }}
+            {{- end }}
+          description: The proxy receives no state. Its users get 503 once the state is older than max_staleness.
+          runbook_url: https://github.com/iapmesh/iapmesh/blob/main/docs/runbooks/alerts.md#iapmeshstalenessdeadline
 
       - alert: IapmeshNodeBehind
         expr: max by (job) (iapmesh_oldest_pending_change_seconds) > 1800 or max by (job) (iapmesh_nodes_stuck) > 0

@@ -145,9 +145,33 @@ tests:
             exp_annotations:
               summary: The mesh iapmesh has no leader
               description: >-
-                The control plane cannot accept changes or joins. Users keep access, but routes with max_staleness deny it
-                once that limit is exceeded.
+                The control plane cannot accept changes or joins. Users keep access until each route's max_staleness,
+                which is a day by default.
               runbook_url: https://github.com/iapmesh/iapmesh/blob/main/docs/runbooks/alerts.md#iapmeshnoleader
+
+  - name: an outage raises one alert with the time that is left
+    interval: 1m
+    input_series:
+      - {series: 'iapmesh_staleness_left_seconds{job="iapmesh", instance="a"}', values: '86400-60x20 0x10'}
+      - {series: 'iapmesh_staleness_left_seconds{job="iapmesh", instance="b"}', values: '86460-60x30'}
+      - {series: 'iapmesh_staleness_left_seconds{job="iapmesh-healthy", instance="c"}', values: '+Inf+0x30'}
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: IapmeshStalenessDeadline
+        exp_alerts:
+          - exp_labels: {job: iapmesh, severity: warning}
+            exp_annotations:
+              summary: A proxy of iapmesh stops serving a route in 23h 50m 0s
+              description: The proxy receives no state. Its users get 503 once the state is older than max_staleness.
+              runbook_url: https://github.com/iapmesh/iapmesh/blob/main/docs/runbooks/alerts.md#iapmeshstalenessdeadline
+      - eval_time: 25m
+        alertname: IapmeshStalenessDeadline
+        exp_alerts:
+          - exp_labels: {job: iapmesh, severity: warning}
+            exp_annotations:
+              summary: A proxy of iapmesh has stopped serving routes
+              description: The proxy receives no state. Its users get 503 once the state is older than max_staleness.
+              runbook_url: https://github.com/iapmesh/iapmesh/blob/main/docs/runbooks/alerts.md#iapmeshstalenessdeadline
 
   - name: an Ingress controller that is replaced, and an Ingress that is soon corrected, raise no alert
     interval: 1m

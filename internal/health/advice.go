@@ -213,7 +213,7 @@ var advice = map[iapmeshv1.WarningKind]Advice{ // read-only
 		"When it is full, the node rejects user requests or stops accepting " +
 			"audit records.", "free up space, or expand the disk.", false},
 	iapmeshv1.WarningKind_WARNING_KIND_NO_LEADER: {"%s cannot reach a leader",
-		"Proxies keep serving, but changes need a leader.",
+		"Proxies keep serving until max_staleness, but changes need a leader.",
 		"start the control nodes that are down, and check the network between them.", true},
 	iapmeshv1.WarningKind_WARNING_KIND_OUTBOX: {"The outbox on %s is full",
 		"The proxy refuses new sign-ins. Existing sessions and sign-outs work.",

@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"net/http"
 	"strings"
-	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
@@ -134,7 +133,7 @@ func Predict(
 }
 
 func tooOld(route *resource.Route) policy.Decision {
-	return refusal("the route allows no view older than " + time.Duration(route.MaxStaleness).String())
+	return refusal("the route allows no view older than " + route.StalenessLimit().String())
 }
 
 // testProvider is the default identity provider for users in policy tests.

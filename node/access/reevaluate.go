@@ -299,7 +299,7 @@ func (x *explainer) decideThen(a *evaluator, candidates []*user) {
 		if v.Allow && (v.route.RefusesAge(age) || x.Cause == ByStaleView && v.route.RefusesAge(age+1)) {
 			v.Allow = false
 			v.Reason = "the policies allow it, but the route requires a view no older than " +
-				time.Duration(v.route.MaxStaleness).String()
+				v.route.StalenessLimit().String()
 		}
 		return v
 	}

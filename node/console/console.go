@@ -57,6 +57,8 @@ type Config struct {
 	SignIns signIns                      // this node's copy of the sign-ins
 	Login   *login.Direct
 	Leader  leader
+	// TimeLeft returns a clause that says when max_staleness stops the routes, or "". It may be nil.
+	TimeLeft func() string
 	// Aggregator connects to a node's AuditService. The connection authenticates as this node and never carries
 	// a session, because aggregators are less trusted than control nodes.
 	Aggregator func(*keyring.Node) (*grpc.ClientConn, error)
@@ -132,7 +134,8 @@ func sections(cfg Config) []web.Section {
 // New returns a Console.
 func New(cfg Config) *Console {
 	env := &web.Env{NodeID: cfg.NodeID, Views: cfg.Views, ViewAge: cfg.Age, SignIns: cfg.SignIns,
-		Leader: cfg.Leader, AuditLog: cfg.AuditLog, Refusals: cfg.Refusals, DialAggregator: cfg.Aggregator,
+		TimeLeft: cfg.TimeLeft,
+		Leader:   cfg.Leader, AuditLog: cfg.AuditLog, Refusals: cfg.Refusals, DialAggregator: cfg.Aggregator,
 		DialProxy: cfg.DialProxy, Entry: cfg.Entry, Cache: web.NewCache(cfg.Now), Logger: cfg.Logger, Now: cfg.Now}
 	signIn := auth.New(auth.Config{Env: env, NodeKey: cfg.NodeKey, Login: cfg.Login,
 		AdminSessions: cfg.AdminSessions, ReportSignIn: cfg.ReportSignIn, Registerer: cfg.Registerer})

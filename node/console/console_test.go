@@ -239,6 +239,7 @@ func TestPartitionedNodeShowsStaleDataWithItsAge(t *testing.T) {
 	mesh.OutlastSilence()
 	const old = "This page shows data from"
 	a.sees("/", old, "status is unknown", "us-east-1 control unknown")
+	a.sees("/nodes", old, "max_staleness has stopped 1 of 2 routes, and stops 1 more in ")
 	a.sees("/access", old, "In group dev/finance")
 	a.sees("/access/route/billing", old, "No traffic data from", "eu-west no data")
 	a.sees("/access/user?q="+bob, old, "can access 2 of 2 routes", "Unknown", "Records from aggregator")

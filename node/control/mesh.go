@@ -193,11 +193,19 @@ func (m *MeshServer) expired(node string) bool {
 func (m *MeshServer) Follow(
 	stream grpc.BidiStreamingServer[iapmeshv1.FollowRequest, iapmeshv1.FollowResponse],
 ) error {
-	node, err := m.unexpiredCaller(stream.Context())
+	node, err := m.Caller(stream.Context())
+	if err == nil && !m.isControl(node) { // a control node behind a cut link expires, but must keep following
+		node, err = m.unexpiredCaller(stream.Context())
+	}
 	if err != nil {
 		return err
 	}
 	return m.Follower(node, stream)
+}
+
+func (m *MeshServer) isControl(node string) bool {
+	v := m.Controller.Source.Load()
+	return v != nil && v.Keyring.Nodes[node] != nil && v.Keyring.Nodes[node].HasRole(keyring.RoleControl)
 }
 
 // Renew implements MeshService.

@@ -2,6 +2,7 @@ package membership
 
 import (
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/state"
 )
@@ -17,6 +18,10 @@ func (m *Membership) OldView() error {
 	}
 
 	own := v.Keyring.Nodes[m.Identity.NodeID]
+	if own != nil && own.HasRole(keyring.RoleProxy) && m.awaitsState() {
+		return fault.New(fault.Unavailable, "this node was off for %s, and waits up to %s for a control node to "+
+			"send it the current state", phrase.About(m.Freshness.Downtime()), phrase.Duration(stateWait))
+	}
 	if own == nil || !own.Private {
 		return nil
 	}

@@ -42,6 +42,8 @@ type Config struct {
 	Leader    *leaderclient.Client
 	Source    *state.Source
 	Freshness *state.Freshness // tracks the age of Source's views
+	// Adopted tracks the age of the state that a control node copies from another one. It may be nil.
+	Adopted *state.Freshness
 	// Describe returns the node's report about itself.
 	Describe func() *iapmeshv1.NodeReport
 	// UploadLog blocks until an aggregator has the audit log. It returns immediately if the mesh has no
@@ -74,10 +76,6 @@ type Membership struct {
 	leaderClock atomic.Pointer[txn.Clock] // nil if unknown
 	expired     chan struct{}             // signaled when the leader reports that this node has expired
 
-	leaderContact *state.Freshness // like Freshness, but advanced only by the leader's own responses
-
-	fresh chan struct{} // signaled when the age of the view should be saved
-
 	lastReport atomic.Pointer[iapmeshv1.NodeReport] // the last acknowledged report, or nil
 
 	duplicate        atomic.Pointer[state.MembershipStatus] // see Duplicate; nil if not a duplicate
@@ -87,6 +85,7 @@ type Membership struct {
 
 	statusAnswered atomic.Pointer[time.Time] // when a control node answered the startup query, or nil
 	caughtUp       atomic.Bool               // whether the view has been current since startup
+	waitUntil      atomic.Pointer[time.Time] // see awaitsState; nil if the node does not wait
 
 	statusMu sync.Mutex // held while updating the status override and its file
 
@@ -100,17 +99,16 @@ type Membership struct {
 // running.
 func New(c Config) (*Membership, error) {
 	m := &Membership{Config: c, expired: make(chan struct{}, 1), duplicateChanged: make(chan struct{}, 1),
-		known: make(chan struct{}), fresh: make(chan struct{}, 1)}
+		known: make(chan struct{})}
 	if m.Ending == nil {
 		m.Ending = func(error) {}
 	}
 	if err := m.Freshness.RestoreFile(m.Identity.Path(freshnessFile)); err != nil {
 		m.Logger.Warn("the age of this node's view is unknown until a control node responds", "error", err)
 	}
-
-	// The file is written only while the leader responds, so it also tells when the leader last did.
-	m.leaderContact = state.NewFreshness(m.Source, m.Now)
-	_ = m.leaderContact.RestoreFile(m.Identity.Path(freshnessFile)) // logged above
+	if m.Freshness.Downtime() > longDowntime {
+		m.waitUntil.Store(new(m.Now().Add(stateWait)))
+	}
 
 	return m, m.loadStatus()
 }

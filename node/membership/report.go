@@ -19,7 +19,7 @@ import (
 )
 
 const (
-	saveFreshEvery = report.IdleEvery - report.LookEvery
+	saveFreshEvery = report.IdleEvery
 	awaitAgeEvery  = 100 * time.Millisecond
 	duplicateRetry = 5 * time.Second
 	// AnswerWithin is how long a node waits for another node's response before considering it unresponsive.
@@ -47,7 +47,7 @@ func (m *Membership) LastAnswer() time.Time {
 func (m *Membership) LeaderSilence() (time.Duration, bool) {
 	age, known := m.Freshness.Age()
 	if known && time.Since(m.LastAnswer())-age > trustedFor {
-		if silence, ok := m.leaderContact.Age(); ok {
+		if silence, ok := m.Freshness.SinceLeader(); ok {
 			return max(age, silence), true
 		}
 	}
@@ -84,7 +84,6 @@ func (m *Membership) report(ctx context.Context) error {
 func (m *Membership) reportTo(
 	ctx context.Context, c iapmeshv1.MeshServiceClient, found func(), o ...grpc.CallOption,
 ) error {
-	var saved time.Time
 	countStream := sync.OnceFunc(func() { m.streams.Add(1) })
 
 	return report.Reporter{
@@ -95,10 +94,6 @@ func (m *Membership) reportTo(
 			m.accept(asked, resp)
 			found()
 			countStream()
-			if time.Since(saved) >= saveFreshEvery {
-				saved = time.Now()
-				wait.Signal(m.fresh)
-			}
 		},
 	}.Run(ctx, c, o...)
 }
@@ -120,7 +115,7 @@ func (m *Membership) meshSize() int {
 func (m *Membership) accept(asked time.Time, resp *iapmeshv1.ReportResponse) {
 	now := time.Now()
 	m.answered.Store(&now)
-	m.leaderContact.Answered(asked, m.Source.Revision(), 0)
+	m.Freshness.LeaderAnswered(asked)
 	if clock := txn.MeasureClock(resp.GetClock()); clock != nil {
 		m.leaderClock.Store(clock)
 	}
@@ -135,33 +130,38 @@ func (m *Membership) accept(asked time.Time, resp *iapmeshv1.ReportResponse) {
 	m.noteCaughtUp()
 }
 
-// keepFreshness saves the age of the view when signaled. It is a separate task so that reports continue, and
-// can mention the problem, while the disk hangs.
+// keepFreshness saves the age of the view periodically and at shutdown. It does so during an outage too,
+// because the file also tells the next process how long the node was off. It is a separate task so that
+// reports continue, and can mention the problem, while the disk hangs.
 func (m *Membership) keepFreshness(ctx context.Context) error {
-	for {
-		select {
-		case <-ctx.Done():
-			return nil
-		case <-m.fresh:
-			m.saveFreshness(ctx)
+	for range wait.NowAndTicks(ctx, awaitAgeEvery) {
+		if m.saveFreshness() {
+			break
 		}
 	}
+	for range wait.Ticks(ctx, saveFreshEvery) {
+		m.saveFreshness()
+	}
+
+	m.saveFreshness()
+	return nil
 }
 
-// saveFreshness writes the age of the view to disk. It waits until the age is known, which on a new node can
-// be after the first report. A node that restarts without the file cannot tell when it lost the leader.
-func (m *Membership) saveFreshness(ctx context.Context) {
+// saveFreshness writes the age of the view to disk, and reports whether there was an age to write. It writes
+// nothing while the node waits for the current state, or a second restart would skip the wait.
+func (m *Membership) saveFreshness() bool {
+	if m.awaitsState() {
+		return false
+	}
 	data := m.Freshness.Save()
-	for data == nil {
-		if wait.Sleep(ctx, awaitAgeEvery) != nil {
-			return
-		}
-		data = m.Freshness.Save()
+	if data == nil {
+		return false
 	}
 
 	if err := identity.WriteFile(m.Identity.Path(freshnessFile), data); err != nil {
 		m.Quiet.Warn("could not save the age of the view", "error", err)
 	}
+	return true
 }
 
 // Duplicate returns Conflict if the leader has rejected this process because another process is running as

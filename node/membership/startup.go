@@ -6,7 +6,34 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/followsource"
 	"github.com/iapmesh/iapmesh/internal/wait"
+	"github.com/iapmesh/iapmesh/node/state"
 )
+
+// A node that was off for longer than longDowntime waits up to stateWait for the current state, because its
+// link to the control nodes, such as a VPN, may come up later than its link to the users.
+const (
+	longDowntime = 10 * time.Minute
+	stateWait    = time.Minute
+)
+
+// awaitsState reports whether the node was off for a long time, and is still waiting for the current state.
+func (m *Membership) awaitsState() bool {
+	until := m.waitUntil.Load()
+	if until == nil {
+		return false
+	}
+
+	if m.noteCaughtUp() || m.Adopted != nil && isCurrent(m.Adopted) || !m.Now().Before(*until) {
+		m.waitUntil.Store(nil)
+		return false
+	}
+	return true
+}
+
+func isCurrent(f *state.Freshness) bool {
+	age, known := f.AgeSinceStart()
+	return known && age < followsource.StaleAfter
+}
 
 // CatchingUp reports whether the mesh has a leader, but this node's view has not been current since the node
 // started. The view may then lack revocations that were committed while the node was down. Without a leader
@@ -30,8 +57,7 @@ func (m *Membership) noteCaughtUp() bool {
 		return true
 	}
 
-	age, known := m.Freshness.AgeSinceStart()
-	if !known || age >= followsource.StaleAfter {
+	if !isCurrent(m.Freshness) {
 		return false
 	}
 	m.caughtUp.Store(true)
@@ -45,7 +71,10 @@ func (m *Membership) awaitCatchUp(ctx context.Context) {
 	defer cancel()
 
 	for range wait.NowAndTicks(ctx, startLook) {
-		if st := m.Source.StatusOverride(); st != nil && st.Evicted() || !m.CatchingUp() {
+		if st := m.Source.StatusOverride(); st != nil && st.Evicted() {
+			return
+		}
+		if !m.CatchingUp() && !m.awaitsState() {
 			return
 		}
 	}

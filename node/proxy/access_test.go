@@ -349,8 +349,9 @@ func TestOnStaleSettingDecidesRequestsWhenViewExceedsMaxStaleness(t *testing.T) 
 					r, tc.reason)
 			}
 
-			if res := mesh.get("open.example.com", "/", nil); res.StatusCode != 200 {
-				t.Errorf("status of a route without max_staleness = %d, want 200", res.StatusCode)
+			if res := mesh.get("open.example.com", "/", nil); (res.StatusCode == 200) != tc.known {
+				t.Errorf("status of a route without max_staleness = %d, want 200 if the age is known",
+					res.StatusCode)
 			}
 		})
 	}

@@ -277,7 +277,7 @@ func (x *exchange) refusalLine(err error) string {
 		text = notRecorded.text
 	case errors.Is(err, gate.ErrStaleGroups):
 		text = staleGroupsAdvice + x.in.Host
-	case errors.Is(err, gate.ErrStale):
+	case errors.Is(err, gate.ErrStale), errors.Is(cause, gate.ErrStale):
 		text = stale.text
 	case denial != nil && denial.UnknownAddress:
 		text = "You may not use this account. " + unknownAddressText

@@ -3,7 +3,6 @@ package resource
 import (
 	"slices"
 	"strings"
-	"time"
 
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/policy"
@@ -62,12 +61,6 @@ func (r *Route) RefusesAccount(account string) string {
 		return ""
 	}
 	return "the account is not in " + r.Gateway() + ".accounts"
-}
-
-// RefusesAge reports whether a node whose view has the given age refuses the route's requests. A negative age
-// means that the age is unknown.
-func (r *Route) RefusesAge(age time.Duration) bool {
-	return r.MaxStaleness > 0 && (age < 0 || age > time.Duration(r.MaxStaleness)) && r.DenyStale()
 }
 
 // DecideAcrossRegions is like Decide, but covers every proxy that the request passes through. The proxy in

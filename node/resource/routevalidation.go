@@ -235,9 +235,9 @@ func plainURL(s string) bool {
 func (r *Route) validateAnswers(p *problems) {
 	p.oneOf("on_stale", r.OnStale, "deny", "allow")
 	if r.OnStale != "" && r.MaxStaleness == 0 {
-		p.at("on_stale", ": requires max_staleness")
+		p.at("on_stale", ": requires max_staleness, such as max_staleness: 24h")
 	}
-	if r.MaxStaleness != 0 && r.MaxStaleness < Duration(2*time.Second) {
+	if r.MaxStaleness != 0 && r.MaxStaleness < Duration(MinMaxStaleness) {
 		p.at("max_staleness", " %s: must be at least 2s (nodes refresh their view each second)",
 			time.Duration(r.MaxStaleness))
 	}

@@ -12,23 +12,26 @@ import (
 )
 
 // guard is a field that limits the age of something that grants access. Zero reads like the strictest limit,
-// but would turn the check off, so it is refused.
+// but is the same as omitting the field, so it is refused.
 type guard struct {
 	path      string
 	value     *Duration
-	effect    string // what happens without the check
+	effect    string // completes "zero would"
 	strictest string
+	omitted   string // completes "remove the field if you want"
 }
 
 func guardsOf(spec Spec) []guard {
 	switch s := spec.(type) {
 	case *Settings:
-		return []guard{{"console.mfa", &s.Console.MFA, "administrators would get in without MFA", "5m"}}
+		return []guard{{"console.mfa", &s.Console.MFA,
+			"turn the check off, so administrators would get in without MFA", "5m", "no check"}}
 	case *TemporaryGroup:
-		return []guard{{"approver_mfa", &s.ApproverMFA, "approvers would grant access without MFA", "1m"}}
+		return []guard{{"approver_mfa", &s.ApproverMFA,
+			"turn the check off, so approvers would grant access without MFA", "1m", "no check"}}
 	case *Route:
 		return []guard{{"max_staleness", &s.MaxStaleness,
-			"a node that is cut off would keep admitting users whose access was revoked", "2s"}}
+			"mean the default, so a node that is cut off would admit revoked users for a day", "2s", "the default"}}
 	}
 	return nil
 }
@@ -53,8 +56,8 @@ func checkGuards(spec Spec) error {
 		case omitted:
 			*g.value = 0
 		case 0:
-			errs = append(errs, diag.FieldError(g.path, ": zero would turn the check off, so %s. Write a longer "+
-				"duration (the strictest is %s), or remove the field if you want no check", g.effect, g.strictest))
+			errs = append(errs, diag.FieldError(g.path, ": zero would %s. Write a longer duration (the "+
+				"strictest is %s), or remove the field if you want %s", g.effect, g.strictest, g.omitted))
 		}
 	}
 	if len(errs) == 0 {

@@ -26,6 +26,9 @@ func TestZeroGuardIsRefusedInEverySpelling(t *testing.T) {
 		format = strings.ReplaceAll(format, "\t", " ")
 		ref := must.Get(resource.Parse("mesh.yaml", fmt.Appendf(nil, format, `"10m"`)))[0].Ref()
 		want := ref.String() + ": " + field + ": zero would turn the check off"
+		if field == "max_staleness" {
+			want = ref.String() + ": max_staleness: zero would mean the default"
+		}
 
 		for _, zero := range []string{`"0s"`, `"0"`, `"0h0m"`, `"0d"`, `"-0s"`, `"+.0h"`, `"0.1ns"`, `"\u0030s"`} {
 			text := fmt.Appendf(nil, format, zero)

@@ -67,6 +67,9 @@ type LiveConfig struct {
 	Check func(*Session) error
 	// PartialGroups is the same as Config.PartialGroups. It applies only to entries with Decide.
 	PartialGroups bool
+	// Age returns the age of the view, or false if it is unknown. Run re-evaluates an entry within a second of
+	// its route refusing that age. If nil, only Redecide applies.
+	Age func() (time.Duration, bool)
 }
 
 const (
@@ -389,6 +392,8 @@ func (l *Live) Run(ctx context.Context) error {
 }
 
 func (l *Live) sweep(ctx context.Context) {
+	l.redecideStale()
+
 	now := l.cfg.Now()
 	for _, o := range l.snapshot() {
 		if err := checkLocally(l.cfg.Check, o.session.Load()); err != nil {
@@ -403,6 +408,26 @@ func (l *Live) sweep(ctx context.Context) {
 			l.end(o, ErrExpired)
 		case o.Renew != nil && s.Due(now):
 			l.renew(ctx, o, now)
+		}
+	}
+}
+
+// redecideStale re-evaluates the entries whose route refuses a view of the current age.
+func (l *Live) redecideStale() {
+	if l.cfg.Age == nil {
+		return
+	}
+	age, known := l.cfg.Age()
+	view := l.latest.Load()
+	if view == nil || known && age < resource.MinMaxStaleness {
+		return
+	}
+
+	for _, o := range l.snapshot() {
+		route := view.Config.Route(o.Route.Name)
+		if route != nil && (!known || route.RefusesAge(age)) && o.Decide != nil &&
+			!view.Revision.Before(o.View.Revision) {
+			l.decide(o, view)
 		}
 	}
 }

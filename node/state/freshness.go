@@ -1,6 +1,7 @@
 package state
 
 import (
+	"cmp"
 	"encoding/json"
 	"fmt"
 	"os"
@@ -17,13 +18,16 @@ import (
 // time, so a view also ages while the machine sleeps. Across a restart it has to trust the wall clock, and a
 // clock that moved backwards makes the view stale.
 type Freshness struct {
-	source *Source
-	now    func() time.Time
+	revision func() revision.Revision // returns the view's revision
+	now      func() time.Time
 
 	mu      sync.Mutex
 	asOf    time.Time // when the view was last known to be current, or zero; guarded by mu
 	heard   time.Time // like asOf, but only from responses since this process started; guarded by mu
 	pending []pending // responses whose revision the view has not reached yet; guarded by mu
+
+	leader   time.Time     // see LeaderAnswered; guarded by mu
+	downtime time.Duration // see Downtime; guarded by mu
 }
 
 type pending struct {
@@ -39,7 +43,7 @@ const maxPending = 64
 
 // NewFreshness returns a Freshness whose age is initially unknown.
 func NewFreshness(source *Source, now func() time.Time) *Freshness {
-	return &Freshness{source: source, now: now}
+	return &Freshness{revision: source.Revision, now: now}
 }
 
 // Answered records the response to a ping sent at time asked. The responder's view was at revision r, and age
@@ -57,7 +61,7 @@ func (f *Freshness) Answered(asked time.Time, r revision.Revision, age time.Dura
 
 // settle advances asOf to the latest response whose revision the view has reached. The caller holds f.mu.
 func (f *Freshness) settle() {
-	have := f.source.Revision()
+	have := f.revision()
 	kept := f.pending[:0]
 	for _, p := range f.pending {
 		if have.IsZero() || have.Before(p.at) {
@@ -91,6 +95,29 @@ func (f *Freshness) AgeSinceStart() (time.Duration, bool) {
 	return f.ageOf(f.heard)
 }
 
+// LeaderAnswered records that the leader itself responded to a request sent at time asked.
+func (f *Freshness) LeaderAnswered(asked time.Time) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if asked.After(f.leader) {
+		f.leader = asked
+	}
+}
+
+// SinceLeader returns the time since the leader itself last responded, or false if that is unknown.
+func (f *Freshness) SinceLeader() (time.Duration, bool) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return f.ageOf(f.leader)
+}
+
+// Downtime returns the time from the last Save before the restart until Restore, or 0 if that is unknown.
+func (f *Freshness) Downtime() time.Duration {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return f.downtime
+}
+
 func (f *Freshness) ageOf(asOf time.Time) (time.Duration, bool) {
 	if asOf.IsZero() {
 		return 0, false
@@ -106,6 +133,8 @@ type savedFreshness struct {
 	Now time.Time `json:"now"`
 	// Revision is the view's revision. AsOf does not apply to a view that is older than this after the restart.
 	Revision revision.Revision `json:"revision"`
+	// Leader is when the leader last responded. If it is missing, AsOf applies.
+	Leader time.Time `json:"leader,omitzero"`
 }
 
 // Save returns the state that Restore needs after a restart, or nil if the age is unknown.
@@ -117,9 +146,14 @@ func (f *Freshness) Save() []byte {
 		return nil
 	}
 	now := f.now()
-	data, err := json.Marshal(savedFreshness{
-		AsOf: now.Add(-clock.Elapsed(f.asOf, now)).UTC(), Now: now.UTC(), Revision: f.source.Revision(),
-	})
+	saved := savedFreshness{
+		AsOf: now.Add(-clock.Elapsed(f.asOf, now)).UTC(), Now: now.UTC(), Revision: f.revision(),
+	}
+	if !f.leader.IsZero() {
+		saved.Leader = now.Add(-clock.Elapsed(f.leader, now)).UTC()
+	}
+
+	data, err := json.Marshal(saved)
 	if err != nil {
 		return nil
 	}
@@ -140,6 +174,9 @@ func (f *Freshness) Restore(data []byte) error {
 		asOf := now.Add(saved.AsOf.Sub(now))
 		f.pending = append(f.pending[:min(len(f.pending), maxPending-1)], pending{asOf, saved.Revision, true})
 		f.settle()
+
+		f.leader = now.Add(cmp.Or(saved.Leader, saved.AsOf).Sub(now))
+		f.downtime = now.Sub(saved.Now)
 	}
 	return nil
 }

@@ -48,6 +48,9 @@ type Source struct {
 
 	introduced []*keyring.Node   // see Introduce; guarded by publishing
 	adopted    *keyring.Snapshot // see AdoptRevocations; guarded by publishing
+
+	rules   *View                             // see AdoptRules; guarded by publishing
+	rulesAt atomic.Pointer[revision.Revision] // the revision of rules once they are in force, or nil
 }
 
 // MembershipStatus is a node's status as reported to it by a control node. A node that was evicted while
@@ -289,7 +292,8 @@ func (s *Source) publish(v *View) {
 // republish applies this node's local changes, such as denials and status overrides, to the store's newest
 // view and publishes the result. The caller holds s.publishing.
 func (s *Source) republish() {
-	v := s.followed.withRevocationsOf(s.adopted).withIntroduced(s.introduced, s.announced)
+	v := s.followed.withRulesOf(s.rules).withRevocationsOf(s.adopted)
+	v = v.withIntroduced(s.introduced, s.announced)
 	if r := s.announced; r != nil && v.Revision.Epoch < r.Statement.NewEpoch {
 		v = v.amended(func(c *keyring.Contents) { c.Restoration = r })
 	}

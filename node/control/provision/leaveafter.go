@@ -121,7 +121,7 @@ func (s *Service) mayServeFor(v *state.View, n *keyring.Node) time.Duration {
 		case !r.RefusesAge(keyring.LeftAfter):
 			return keyring.LeftAfter
 		default:
-			longest = max(longest, time.Duration(r.MaxStaleness))
+			longest = max(longest, r.StalenessLimit())
 		}
 	}
 	return longest

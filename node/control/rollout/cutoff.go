@@ -155,3 +155,33 @@ func (ws *witnesses) noteUndecided(warnings []*iapmeshv1.Warning) {
 		}
 	}
 }
+
+// addTimeLeft adds to the warnings about silent proxies how long max_staleness lets them serve. The leader
+// cannot tell whether a proxy still follows another control node, so it assumes the worst.
+func (t *Tracker) addTimeLeft(v *state.View, warnings []*iapmeshv1.Warning) {
+	// Thousands of proxies may be silent, but they have few route selectors and fall silent together.
+	type cohort struct {
+		selector string
+		age      time.Duration
+	}
+	texts := map[cohort]string{}
+
+	for _, w := range warnings {
+		n := v.Keyring.Nodes[w.Subject]
+		if w.Kind != iapmeshv1.WarningKind_WARNING_KIND_NODE_DOWN || n == nil || !n.HasRole(keyring.RoleProxy) {
+			continue
+		}
+		report, reported := t.Reports.Get(n.ID)
+		if !reported || !w.CutOff && t.AuditLogEnd(n).Closed {
+			continue
+		}
+
+		c := cohort{n.RouteSelector, t.Now().Sub(report.At).Round(keyring.LiveWithin)}
+		if _, done := texts[c]; !done {
+			texts[c] = v.Config.Staleness(c.selector, max(c.age, 0), true).String()
+		}
+		if texts[c] != "" {
+			w.Text += "; if it runs without any control node, " + texts[c]
+		}
+	}
+}

@@ -132,6 +132,7 @@ func (t *Tracker) unmergedStatus(
 	health.AddOutages(out, c.newLeader)
 	out.Warnings = t.withoutLeavingProxies(v, out.Warnings)
 	c.gossip.noteUndecided(out.Warnings)
+	t.addTimeLeft(v, out.Warnings)
 	t.nameClosedEntrance(v, out.Warnings)
 	t.addAffectedRoutes(v, out.Warnings)
 	addLinks(out, c.gossip.links(), req.GetRegion())

@@ -23,8 +23,8 @@ The command freezes writes, copies the state and sign-in records, and verifies t
 encrypted for the same recipients.
 
 Proxies keep serving users, but you cannot change or revoke anything, and nodes cannot join, until you
-restart the control nodes with the new node.yaml. Restart them promptly: routes with max_staleness
-start denying requests once that limit is reached.
+restart the control nodes with the new node.yaml. Restart them promptly: routes start denying
+requests once they reach max_staleness, which is a day by default.
 
 If the migration fails, run the command again, or use --cancel to stay on the current engine.`,
 		Example: `  iapmesh migrate store --config /etc/iapmesh/node.yaml

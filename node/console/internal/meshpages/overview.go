@@ -201,7 +201,8 @@ func meshProblems(r *web.Request) []ui.Problem {
 	}
 	if r.NoLeader {
 		return []ui.Problem{{Urgent: true, Title: "This region is cut off, or most control nodes are down",
-			Meaning: "Signed-in users keep their access for as long as the route's max_staleness allows.",
+			Meaning: "Signed-in users keep their access for as long as the route's max_staleness allows, " +
+				"which is a day by default.",
 			Do: "check the network, and restart the control nodes that are down. The console in another region may " +
 				"have more information. If quorum is permanently lost:", Command: "iapmesh recover --help"}}
 	}

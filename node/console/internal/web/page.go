@@ -140,6 +140,11 @@ func (r *Request) cutOffNote() *ui.Note {
 	if age, known := r.ViewAge(); known {
 		head = name + " cannot reach a leader. This page shows data from " + ui.Duration(age) + " ago."
 	}
+	if r.TimeLeft != nil {
+		if left := r.TimeLeft(); left != "" {
+			head += " On proxies that are cut off with it, " + left + "."
+		}
+	}
 	return &ui.Note{Class: "warnbg", Head: head, Text: "Changes are unavailable for now. To block a user " +
 		"immediately, run \"iapmesh revoke user EMAIL --block\" in this region, which works without a leader."}
 }

@@ -50,6 +50,7 @@ type Env struct {
 		Record(netip.Addr, *audit.Record)
 	}
 	DialAggregator, DialProxy func(*keyring.Node) (*grpc.ClientConn, error)
+	TimeLeft                  func() string // may be nil
 	// Entry reads one record of the state. It may be nil.
 	Entry func(ctx context.Context, path string) (store.Entry, error)
 

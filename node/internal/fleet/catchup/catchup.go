@@ -2,8 +2,9 @@
 // from the leader or from etcd. Raft replicates only from the leader, so the node copies the state from any
 // control node that has it, as a proxy would. See docs/decisions/0144.
 //
-// The node itself takes only revocations from the copy, because the copy lacks records that a leader needs.
-// Its followers need none of those records, and receive the copy for as long as it is ahead of the engine.
+// The node itself takes only revocations and access rules from the copy, because the copy lacks records that
+// a leader needs. Its followers need none of those records, and receive the copy for as long as it is ahead
+// of the engine.
 //
 // The copy stays on disk until the engine has reached its revision, so neither a restart nor a recovery
 // forgets a revocation that the node has enforced.
@@ -39,7 +40,8 @@ type Config struct {
 	DataDir  string
 	Identity *identity.Identity
 	Engine   store.Reader
-	Views    *state.Source // the views of Engine
+	Views    *state.Source    // the views of Engine
+	Adopted  *state.Freshness // tracks the age of the rules that Views adopts from the copy
 	Sources  *followsource.Selector
 	// MissesCommits reports whether the mesh may have commits that Engine lacks.
 	MissesCommits func() bool
@@ -144,6 +146,7 @@ func (c *Copy) followUntilCurrent(ctx context.Context) error {
 	tasks.Go(func() error { return f.views.Run(ctx) })
 
 	for range wait.Ticks(ctx, time.Second) {
+		c.updateRules(f.views.Load())
 		if !c.cfg.MissesCommits() && !c.Ahead() {
 			break
 		}
@@ -151,8 +154,19 @@ func (c *Copy) followUntilCurrent(ctx context.Context) error {
 	stop()
 
 	err = tasks.Wait()
+	c.updateRules(nil)
 	c.kept = f.Revision()
 	return err
+}
+
+// updateRules authorizes users by a view of the copy, which may be nil, while the engine misses commits. An
+// engine that is current takes precedence even if the copy is ahead, as it is after etcd has lost commits.
+func (c *Copy) updateRules(v *state.View) {
+	if !c.cfg.MissesCommits() {
+		c.cfg.Views.DropRules()
+	} else if v != nil {
+		c.cfg.Views.AdoptRules(v)
+	}
 }
 
 func (c *Copy) open() (_ *fetch, err error) {
@@ -162,13 +176,14 @@ func (c *Copy) open() (_ *fetch, err error) {
 		Dial: c.cfg.Sources.Dial, Logger: c.cfg.Logger, Now: c.cfg.Now,
 		OnPong: func(asked time.Time, at store.Revision, age time.Duration) {
 			f.freshness.Answered(asked, at, age)
+			c.cfg.Adopted.Answered(asked, at, age)
 		},
 	})
 	if err != nil {
 		return nil, err
 	}
 
-	f.views = state.NewSource(f.Replica, c.cfg.Logger, c.cfg.Views.AdoptRevocations,
+	f.views = state.NewSource(f.Replica, c.cfg.Logger, c.cfg.Views.AdoptRevocations, c.updateRules,
 		func(*state.View) { c.replace(f) })
 	f.freshness = state.NewFreshness(f.views, c.cfg.Now)
 	return f, nil

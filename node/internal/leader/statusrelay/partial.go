@@ -22,6 +22,10 @@ func (r *Relay) partial(req *iapmeshv1.GetStatusRequest, reason string) (*iapmes
 		return nil, fault.New(fault.Unavailable, "this node has no view of the mesh yet")
 	}
 
+	if left := r.config.TimeLeft(); left != "" {
+		reason += "; on proxies that are cut off with this node, " + left
+	}
+
 	out := &iapmeshv1.Status{
 		WithoutLeader:  true,
 		MeshId:         view.Keyring.Mesh.ID,

@@ -58,6 +58,8 @@ type Config struct {
 	Views   Views
 	ViewAge func() (age time.Duration, known bool)
 	Now     func() time.Time
+	// TimeLeft returns a clause that says when max_staleness stops the routes, or "".
+	TimeLeft func() string
 
 	// Connect opens a new connection to a node, and returns once the handshake is complete.
 	Connect func(ctx context.Context, id, address string) (Conn, error)

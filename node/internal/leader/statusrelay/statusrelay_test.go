@@ -68,6 +68,7 @@ func (f *follower) Close() error { return nil }
 func (f *follower) relay() *statusrelay.Relay {
 	return statusrelay.New(statusrelay.Config{
 		NodeID: "n-follower", Views: f, Now: time.Now,
+		TimeLeft:     func() string { return "" },
 		ViewAge:      func() (time.Duration, bool) { return 0, false },
 		EngineHealth: func() error { return f.engineErr },
 		Connect: func(ctx context.Context, _, _ string) (statusrelay.Conn, error) {

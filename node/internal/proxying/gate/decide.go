@@ -129,9 +129,9 @@ func (g *Gate) decideWith(
 		return verdict{Decision: policy.Decision{Reason: err.Error()}, err: err, age: age, held: v.held}
 	}
 
-	switch limit := time.Duration(route.MaxStaleness); {
-	case limit <= 0 || known && age <= limit:
-	case route.RefusesAge(age):
+	switch {
+	case !route.ExceedsAge(age):
+	case route.DenyStale():
 		v.Allow, v.err, v.Reason = false, ErrStale, "stale: "+ageText(age)
 	default:
 		v.Reason += "; stale, which the route allows: " + ageText(age)
