@@ -65,6 +65,7 @@ type cluster struct {
 	laptop   tls.Certificate
 	editor   *profile.Profile // from the latest login of zoneEditor
 
+	appURL        string
 	unusedAddress string // reserved for this mesh, but nothing listens there
 
 	joinMu sync.Mutex
@@ -176,14 +177,9 @@ func (c *cluster) configure() {
 	c.laptop, err = authority.Issue(x509.Certificate{Subject: pkix.Name{CommonName: "laptop"}})
 	c.must(err)
 
-	app := c.mesh.Serve(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+	c.appURL = c.mesh.Serve(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		fmt.Fprint(w, r.Header.Get("X-Iapmesh-Jwt-Assertion"))
-	}))
-	route := func(path, rule string) string {
-		return fmt.Sprintf("{kind: Route, name: %s, hosts: [%s], path: %s, identity_providers: [dev], "+
-			"upstreams: [{url: %q, ca: %q}], allow: [%s]}",
-			path[1:], nodetest.EchoHost, path, app.URL, c.mesh.CertPEM(), rule)
-	}
+	})).URL
 
 	settings := fmt.Sprintf("name: mesh\nsession: {recheck: %s}\n%s", recheck, consoleSettings)
 	c.mesh.Apply(strings.Join([]string{
@@ -191,9 +187,16 @@ func (c *cluster) configure() {
 		fmt.Sprintf("{kind: DeviceAuthority, name: laptops, ca: %q}", authority.PEM()),
 		fmt.Sprintf("{kind: Service, name: %s}", ciKey),
 		shopZone("wide"),
-		route(openPath, "{authenticated: true}"),
-		route(managedPath, "{authenticated: true, devices: [laptops]}"),
+		c.route(openPath, "{authenticated: true}"),
+		c.route(managedPath, "{authenticated: true, devices: [laptops]}"),
 	}, "\n---\n"))
+}
+
+// route returns a route to the application, which is named after its path.
+func (c *cluster) route(path, rule string) string {
+	return fmt.Sprintf("{kind: Route, name: %s, hosts: [%s], path: %s, identity_providers: [dev], "+
+		"upstreams: [{url: %q, ca: %q}], allow: [%s]}",
+		path[1:], nodetest.EchoHost, path, c.appURL, c.mesh.CertPEM(), rule)
 }
 
 func (c *cluster) machine(name string) *machine {

@@ -27,8 +27,8 @@ func (c *cluster) disable(args []string) error {
 // outlastRecheck leaves all users idle for session.recheck in a healthy mesh, and then restarts the control
 // plane. Disabled users must be refused, both while there is no leader and under the new leader.
 //
-// It must be the last step, because it moves the nodes' clocks ahead of the provider's clock. Afterwards,
-// sign-ins can be renewed, but new ones fail.
+// Only stay-away may follow it, because it moves the nodes' clocks ahead of the provider's clock.
+// Afterwards, sign-ins can be renewed, but new ones fail.
 func (c *cluster) outlastRecheck([]string) error {
 	var sessions []*credential
 	for _, user := range c.disabled {

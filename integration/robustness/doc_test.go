@@ -4,7 +4,9 @@
 //  1. Safety: once a revocation is reported as in force, the credential never works again on a node that the
 //     report covered or that joined later, unless an administrator lifts the revocation or confirms its loss
 //     in a restore. An account that is disabled at the provider counts as revoked after session.recheck.
-//     A revocation also reaches every proxy despite one cut link, a reboot or a recovery from lost quorum.
+//     Under default settings, no proxy serves a blocked user more than 15 seconds after it could have heard
+//     of the block, or more than a day after the block in any case. This holds with two cut links, a second
+//     identity provider, a restart, days of downtime, and a recovery from lost quorum.
 //  2. Liveness: every other valid credential works once the faults have healed, except for sessions that a
 //     documented operation ends.
 //  3. Audit: the audit log verifies, or reports exactly what was lost.

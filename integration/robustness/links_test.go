@@ -1,7 +1,6 @@
 package robustness_test
 
 import (
-	"fmt"
 	"slices"
 	"time"
 )
@@ -50,27 +49,8 @@ func (c *cluster) cutLink(args []string) error {
 	defer heal()
 
 	r := c.beginRevocation(args[3], victim)
-	behind := c.servingProxies()
-	err = within(revocationDeadline, func() error {
-		behind = slices.DeleteFunc(behind, func(m *machine) bool { return victim.session.try(c.t.Context(), m) != nil })
-		if len(behind) > 0 {
-			return fmt.Errorf("revoked %s still works at %s", victim.session, behind[0].nodeName())
-		}
-		return nil
-	})
-	if err != nil {
-		c.t.Fatalf("safety: the revocation is not enforced within %s with one link cut: %v", revocationDeadline, err)
-	}
-
-	// A proxy that refuses everyone would pass the first check.
-	for _, m := range c.servingProxies() {
-		c.eventually("liveness", func() error { return bystander.session.try(c.t.Context(), m) })
-	}
-	for _, m := range c.servingProxies() {
-		if victim.session.try(c.t.Context(), m) == nil {
-			c.t.Fatalf("safety: revoked %s is accepted again at %s, want it refused", victim.session, m.nodeName())
-		}
-	}
+	c.awaitRefusal(victim.session, c.servingProxies(), "with one link cut")
+	c.checkOnlyVictimIsRefused(victim, bystander, c.servingProxies())
 
 	heal()
 	c.finishRevocation(r)

@@ -13,8 +13,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// This file has the helpers shared by the cut-link, reboot and recover steps. Each of these steps heals all
-// faults, causes one outage, revokes something during the outage, and repairs the mesh again.
+// This file has the helpers shared by the outage steps, such as cut-link, reboot and recover. Each of these
+// steps heals all faults, causes one outage, revokes something during the outage, and repairs the mesh again.
 
 // These steps name nodes by their current function, because a sequence cannot know which node is the
 // leader.
@@ -181,6 +181,32 @@ func (s *sequence) addOutages(random *rand.Rand) {
 	}
 }
 
+// addMissedBlocks inserts two cut links and a second provider for every hundred steps, and ends the sequence
+// with a long absence.
+func (s *sequence) addMissedBlocks(random *rand.Rand) {
+	pick := func(values ...string) string { return values[random.IntN(len(values))] }
+	insert := func(words ...string) {
+		s.steps = slices.Insert(s.steps, random.IntN(len(s.steps)), strings.Join(words, " "))
+	}
+
+	links := slices.DeleteFunc(slices.Clone(namedLinks), func(link string) bool {
+		return link == "follower-etcd" && s.engine != "etcd"
+	})
+	for range len(s.steps) / 100 {
+		if s.controls == 3 {
+			order := random.Perm(len(links))
+			insert("cut-links", links[order[0]], links[order[1]], pick(restarts...), pick(sessionRevocations...))
+		}
+		insert("second-provider", pick("before", "after"))
+	}
+
+	absent := aProxy
+	if s.controls == 3 && !s.separate {
+		absent = pick(aProxy, aFollower)
+	}
+	s.steps = append(s.steps, "stay-away "+absent+" "+pick("cut", "off"))
+}
+
 func TestFixedSeedsGenerateEveryOutageType(t *testing.T) {
 	t.Parallel()
 
@@ -192,7 +218,7 @@ func TestFixedSeedsGenerateEveryOutageType(t *testing.T) {
 		}
 	}
 
-	for _, name := range []string{"cut-link", "reboot", "recover"} {
+	for _, name := range []string{"cut-link", "reboot", "recover", "cut-links", "second-provider", "stay-away"} {
 		if !found[name] {
 			t.Errorf("no fixed seed generates a %s step, want at least one", name)
 		}
@@ -209,6 +235,25 @@ func TestRevocationSurvivesPartitionRebootAndRecovery(t *testing.T) {
 		"raft with separate proxies": "raft 3 separate; cut-link leader follower both block; " +
 			"reboot follower 12s session; recover leader node",
 		"etcd": "etcd 3; cut-link follower etcd both block; recover follower admin",
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			playEveryStep(t, text)
+		})
+	}
+}
+
+func TestBlockHoldsDespiteTwoCutsSecondProviderAndLongAbsence(t *testing.T) {
+	t.Parallel()
+	tier.LongWithoutRace(t)
+
+	for name, text := range map[string]string{
+		"raft": "raft 3; cut-links leader-follower proxy-remote after block; second-provider after; " +
+			"stay-away follower off",
+		"raft with an isolated follower": "raft 3; cut-links leader-follower follower-other before block; " +
+			"stay-away proxy cut",
+		"etcd": "etcd 3; cut-links follower-etcd proxy-remote before block; second-provider before; " +
+			"stay-away proxy off",
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

@@ -96,6 +96,9 @@ func (s sequence) operations() []operation {
 		op("cut-link", 0, (*cluster).cutLink, linkEnds, linkEnds, linkCuts, sessionRevocations), // see addOutages
 		op("reboot", 0, (*cluster).reboot, rebootedNodes, downtimes, sessionRevocations),
 		op("recover", 0, (*cluster).revokeAndRecover, survivors, signedRevocations),
+		op("cut-links", 0, (*cluster).cutLinks, namedLinks, namedLinks, restarts, sessionRevocations),
+		op("second-provider", 0, (*cluster).blockAtSecondProvider, []string{"before", "after"}),
+		op("stay-away", 0, (*cluster).stayAway, []string{aFollower, aProxy}, []string{"cut", "off"}),
 	}
 }
 
@@ -195,6 +198,7 @@ func generate(seed uint64, length int) sequence {
 	s.addInterrupts(rand.New(rand.NewPCG(seed, 3)))
 	s.addEtcdRestores(rand.New(rand.NewPCG(seed, 4)))
 	s.addOutages(rand.New(rand.NewPCG(seed, 5)))
+	s.addMissedBlocks(rand.New(rand.NewPCG(seed, 6)))
 	return s
 }
 

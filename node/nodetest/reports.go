@@ -79,11 +79,18 @@ type transmitter struct {
 	unacked      atomic.Pointer[string] // the last event, resent until it is acknowledged (RFC 8936)
 	acked        chan string            // IDs of acknowledged events
 	down         atomic.Bool            // if true, the provider responds with 503
+
+	tokenEndpoint atomic.Pointer[http.HandlerFunc] // if not nil, it replaces the provider's token endpoint
 }
 
 func (t *transmitter) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	if t.down.Load() {
 		http.Error(w, "down for maintenance", http.StatusServiceUnavailable)
+		return
+	}
+
+	if serve := t.tokenEndpoint.Load(); serve != nil && strings.HasSuffix(r.URL.Path, "/token") {
+		serve.ServeHTTP(w, r)
 		return
 	}
 
