@@ -18,7 +18,6 @@ import (
 type busyLeader struct {
 	v1.UnimplementedClusterServiceServer
 	v1.UnimplementedKeyServiceServer
-	v1.UnimplementedNodeServiceServer
 	v1.UnimplementedRevocationServiceServer
 
 	fullStatuses, revocations, lookups atomic.Int32
@@ -30,7 +29,6 @@ func (b *busyLeader) run(t *testing.T, line string) (status int, output string) 
 	s.serve(func(server *grpc.Server) {
 		v1.RegisterClusterServiceServer(server, b)
 		v1.RegisterKeyServiceServer(server, b)
-		v1.RegisterNodeServiceServer(server, b)
 		v1.RegisterRevocationServiceServer(server, b)
 	})
 
@@ -45,16 +43,19 @@ func (*busyLeader) Revoke(context.Context, *v1.RevokeRequest) (*v1.RevokeRespons
 		Behind: []*v1.NodeBehind{{NodeId: "n-1", Name: "px-1", Region: "eu-west"}}}}, nil
 }
 
+// WatchRollout never reports progress.
+func (*busyLeader) WatchRollout(
+	_ *v1.WatchRolloutRequest, s grpc.ServerStreamingServer[v1.WatchRolloutResponse],
+) error {
+	return timeOut(s.Context())
+}
+
 func (b *busyLeader) GetStatus(_ context.Context, req *v1.GetStatusRequest) (*v1.GetStatusResponse, error) {
 	if !req.Summary {
 		b.fullStatuses.Add(1)
 	}
-	return &v1.GetStatusResponse{Status: &v1.Status{}}, nil
-}
-
-func (*busyLeader) GetNode(_ context.Context, req *v1.GetNodeRequest) (*v1.GetNodeResponse, error) {
-	return &v1.GetNodeResponse{Node: &v1.NodeStatus{
-		Node: &v1.Node{Id: req.Node, Addresses: &v1.Addresses{Mesh: req.Node + ".example.com:7443"}}}}, nil
+	lagging := &v1.NodeStatus{Node: &v1.Node{Id: "n-1"}, Live: true}
+	return &v1.GetStatusResponse{Status: &v1.Status{Nodes: []*v1.NodeStatus{lagging}}}, nil
 }
 
 // RevokeKey makes its first call time out.
@@ -84,9 +85,9 @@ func timeOut(ctx context.Context) error {
 func TestRevokeListsLaggingNodesWithoutFetchingFullStatus(t *testing.T) {
 	t.Parallel()
 	leader := &busyLeader{}
-	status, output := leader.run(t, "revoke node n-2 --timeout 5m")
-	if status != 0 || leader.fullStatuses.Load() > 0 || !strings.Contains(output, ",n-1.example.com:7443") {
-		t.Errorf("exit status = %d after %d full status requests, want 0, none, and the lagging node's address; output:\n%s",
+	status, output := leader.run(t, "revoke node n-2 --timeout 5m --wait --wait-timeout 1s")
+	if status != 1 || leader.fullStatuses.Load() > 0 || !strings.Contains(output, "allow access: px-1") {
+		t.Errorf("exit status = %d after %d full status requests, want 1, none, and the lagging node; output:\n%s",
 			status, leader.fullStatuses.Load(), output)
 	}
 }

@@ -9,7 +9,6 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/adminlogin"
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/internal/testkit/tier"
-	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/nodetest"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -27,9 +26,9 @@ func TestRevokeSendsRevocationToCutOffProxy(t *testing.T) {
 	line.issueOwner("former")
 	mesh.Cut(edge.Name)
 
-	// Carol has another account than this one, so only the address in the block can match.
+	// Mallory has another account than this one, so only the address in the block can match.
 	line.expectOutput(0, confirmedByEdge, "", "revoke", "user", "dev/earlier", "--block", "--force", "--email",
-		"carol@example.com")
+		"mallory@example.com")
 	line.expectOutput(0, confirmedByEdge, "", "revoke", "user", ana.Subject, "--block")
 	edge.Serves(ana, http.StatusUnauthorized)
 	edge.Serves(bob, http.StatusOK)
@@ -39,7 +38,7 @@ func TestRevokeSendsRevocationToCutOffProxy(t *testing.T) {
 
 	line.expectOutput(0, confirmedByEdge, "", "revoke", "key", key.ID, "--cascade", "keep")
 	line.expectOutput(0, confirmedByEdge, "", "revoke", "admin", "former")
-	if got := edge.TrySignIn("carol@example.com").Header.Get("X-Iapmesh-Response"); got != "blocked" {
+	if got := edge.TrySignIn("mallory@example.com").Header.Get("X-Iapmesh-Response"); got != "blocked" {
 		t.Errorf("sign-in with the blocked address at the cut-off proxy: response = %q, want blocked", got)
 	}
 	if !strings.Contains(mesh.In("eu-west").Metrics(), `iapmesh_denials_held 0`) ||
@@ -48,17 +47,23 @@ func TestRevokeSendsRevocationToCutOffProxy(t *testing.T) {
 	}
 }
 
-func TestRevokeWithLoginProfileFailsUnlessRunningProxyConfirms(t *testing.T) {
+// loginCommandLine returns a command line whose profile is from "iapmesh login", and so cannot sign.
+func loginCommandLine(t *testing.T, mesh *nodetest.Mesh) *commandLine {
+	t.Helper()
+	mesh.SetConsoleRoles("command_line: true, owners: [dev/engineering]")
+	login := must.Get(adminlogin.New(mesh, mesh.In("eu-west")).Person(t.Context(), "ana@example.com"))
+	mesh.AwaitRollout(&iapmeshv1.Rollout{Revision: mesh.Status().Revision})
+	return &commandLine{t, mesh, must.Get(login.Save(filepath.Join(t.TempDir(), "login.json")))}
+}
+
+func TestRevokeWithLoginProfileFailsWhileRunningProxyIsCutOff(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 
 	mesh := nodetest.StartWithConsole(t, "eu-west")
-	mesh.SetConsoleRoles("command_line: true, owners: [dev/engineering]")
 	edge := mesh.AddNode("edge", "proxy")
 	bob := edge.SignIn("bob@example.com")
-	login := must.Get(adminlogin.New(mesh, mesh.In("eu-west")).Person(t.Context(), "ana@example.com"))
-	line := &commandLine{t, mesh, must.Get(login.Save(filepath.Join(t.TempDir(), "login.json")))}
-	mesh.AwaitRollout(&iapmeshv1.Rollout{Revision: mesh.Status().Revision}) // the proxy learns of the login
+	line := loginCommandLine(t, mesh)
 
 	// The leader takes the proxy for down, but it answers the CLI.
 	mesh.Cut(edge.Name)
@@ -66,9 +71,23 @@ func TestRevokeWithLoginProfileFailsUnlessRunningProxyConfirms(t *testing.T) {
 	line.expectOutput(1, "within 15s: these nodes have not confirmed the revocation, and may still allow "+
 		"access: edge-1", "", "revoke", "user", bob.Subject, "--block", "--account-only")
 	edge.Serves(bob, http.StatusOK)
+}
 
-	must.Get(edge.Deny(mesh.SignDenial(keyring.Denial{Kind: keyring.DenySubject, Value: bob.Subject, Block: true})))
-	line.expectOutput(0, confirmedByEdge, "", "revoke", "user", bob.Subject, "--block", "--account-only")
+func TestRevokeWithLoginProfileAsksControlNodeBehindCutLink(t *testing.T) {
+	t.Parallel()
+	tier.LongWithoutRace(t)
+
+	mesh := nodetest.StartWithConsole(t, "eu-west", "us-east", "ap-south")
+	mesh.AwaitVoters()
+	line := loginCommandLine(t, mesh)
+	leader, follower := mesh.Leader(), mesh.Follower()
+	bob := follower.SignIn("bob@example.com")
+
+	mesh.CutLink(leader.Name, follower.Name)
+	mesh.CutLink(follower.Name, leader.Name)
+	line.expectOutput(0, "in force on all 3 nodes", "", "revoke", "user", bob.Subject, "--block", "--account-only",
+		"--force", "--wait")
+	follower.Serves(bob, http.StatusUnauthorized)
 }
 
 func TestRevokeSucceedsWhileProxyIsDown(t *testing.T) {

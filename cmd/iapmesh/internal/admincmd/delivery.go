@@ -142,7 +142,7 @@ func (d *delivery) loadStatus(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, min(d.c.Timeout, maxPause))
 	defer cancel()
 
-	status, err := d.c.StatusFor(ctx, &iapmeshv1.GetStatusRequest{OmitGone: true})
+	status, err := d.c.StatusFor(ctx, &iapmeshv1.GetStatusRequest{Summary: true}) // lists every lagging node
 	if err != nil {
 		return
 	}

@@ -10,6 +10,7 @@ import (
 
 	"google.golang.org/grpc"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -165,7 +166,8 @@ func (d *delivery) isListed(list *iapmeshv1.ListRevocationsResponse) bool {
 func (d *delivery) record(
 	from deliveryTarget, answer *iapmeshv1.DenyResponse, err error, nodes []*iapmeshv1.NodeBehind,
 ) {
-	if !fault.Is(err, fault.Unavailable) && from.id != "" {
+	// A node without the control role refuses a profile from "iapmesh login", but thereby shows that it runs.
+	if from.id != "" && (!fault.Is(err, fault.Unavailable) || cli.RefusesProfile(err)) {
 		d.answered[from.id] = true
 	}
 	if answer == nil {
