@@ -44,6 +44,7 @@ tests:
       - {series: 'iapmesh_raft_is_leader{job="iapmesh", instance="a"}', values: '1x90'}
       - {series: 'iapmesh_view_age_seconds{job="iapmesh", instance="a"}', values: '1x30 60+60x60'}
       - {series: 'iapmesh_view_age_seconds{job="iapmesh", instance="b"}', values: '-1x90'}
+      - {series: 'iapmesh_staleness_left_seconds{job="iapmesh", instance="b"}', values: '0x90'}
       - {series: 'iapmesh_requests_total{job="iapmesh", instance="a", code="200"}', values: '0+6000x90'}
       - {series: 'iapmesh_requests_refused_total{job="iapmesh", instance="a", code="503", reason="stale"}', values: '0+120x90'}
       # one request a minute, and each one is refused
@@ -89,6 +90,7 @@ tests:
           - {value: 1, labels: '{alertname="IapmeshNodeDown", instance="down", severity="warning"}'}
           - {value: 1, labels: '{alertname="IapmeshNodeCutOff", instance="a", severity="critical"}'}
           - {value: 1, labels: '{alertname="IapmeshNodeCutOff", instance="b", severity="critical"}'}
+          - {value: 1, labels: '{alertname="IapmeshStalenessDeadline", severity="warning"}'}
           - {value: 1, labels: '{alertname="IapmeshNodeBehind", severity="warning"}'}
           - {value: 1, labels: '{alertname="IapmeshClockWrong", instance="a", severity="warning"}'}
           - {value: 1, labels: '{alertname="IapmeshNodeCertificateExpires", instance="a", severity="critical"}'}

@@ -52,7 +52,8 @@ func (c *company) addForbidRoutes() (routes []string) {
 		} {
 			name := s.name + "-" + routes[i]
 			documents = append(documents, fmt.Sprintf("kind: Route\nname: %s\nhosts: [%s]\npath: /%[3]s/%[4]s\n"+
-				"identity_providers: [%[3]s]\nanswer: {status: 200}\n---\nkind: Policy\nname: %[1]s\ncedar: '%[5]s'",
+				"tags: {accept: open_provider}\nidentity_providers: [%[3]s]\nanswer: {status: 200}\n---\n"+
+				"kind: Policy\nname: %[1]s\ncedar: '%[5]s'",
 				name, nodetest.EchoHost, s.name, routes[i],
 				strings.NewReplacer("THIS", `Route::"`+name+`"`, "ID-2", name+"-2").Replace(`@id("`+name+`") `+cedar)))
 		}

@@ -165,7 +165,7 @@ func TestCompromisedProxyCannotForgeAdministratorEmail(t *testing.T) {
 	a.changes("/sessions/block?user=somebody", "do", "dev/somebody")
 	b.sees("/sessions", "by "+ana)
 	b.sees("/sessions/block?user="+mallory, "No account for") // the forged address must not lead to the owner's account
-	b.sees("/sessions/block?user="+ana, subject, "It signed in to the console", ana+" are refused, too")
+	b.sees("/sessions/block?user="+ana, subject, "It signed in to the console", ana+" are refused too")
 }
 
 // A stolen proxy can redirect an owner's browser, and it sees the authorization code that returns to the
