@@ -93,7 +93,7 @@ const (
 	notAccount      accountKind = iota
 	definesAccount              // CREATE USER, ALTER ROLE, GRANT or similar
 	assignsPassword             // SET PASSWORD
-	unsureAccount               // the kind depends on a versioned comment, or SET goes on to a variable
+	unsureAccount               // the kind depends on a versioned comment, or on a function's arguments
 )
 
 // accountScan is what one reading finds in one statement. It is stricter than the scanner's roles, which mask
@@ -108,6 +108,11 @@ type accountScan struct {
 	opening []string // the statement's first tokens; a literal is stored as '
 	plugin  bool     // IDENTIFIED WITH or VIA has been seen, and its authentication string has not
 	expects bool     // a literal at this position is a password
+	parens  int      // the number of open parentheses
+
+	last    [2]string // the two previous tokens, the most recent first
+	tokens  int       // the number of tokens since the kind became known
+	demands bool      // anything but a literal or one of a few keywords is a syntax error at this position
 }
 
 // maxOpening exceeds the length of every opening that is recognized.
@@ -132,20 +137,92 @@ func readAccountStatement(s *scanner) (a accountScan) {
 		case a.endUnsure, s.inVersioned && a.kind != definesAccount:
 			a.kind = unsureAccount
 		case t.kind == comment, a.kind == unsureAccount:
-		case a.kind == notAccount:
-			a.noteOpening(s.dialect, &t, text)
-		case t.kind == literal && a.expects: // adjacent strings are concatenated, so another may follow
-			a.plugin = false
-			if t.body != "" {
-				a.passwords = append(a.passwords, span{t.bodyStart, t.bodyStart + len(t.body)})
-			}
-		case s.isLiteralPrefix(&t):
-		case s.dialect == PostgreSQL:
-			a.expects = t.kind == word && (isPasswordWord(text) || isOneOf(text, "by"))
 		default:
-			a.noteMySQL(text)
+			a.note(s, &t, text)
+			a.last = [2]string{text, a.last[0]}
 		}
 	}
+}
+
+// note handles a token other than a comment.
+func (a *accountScan) note(s *scanner, t *token, text string) {
+	switch text {
+	case "(":
+		a.parens++
+	case ")":
+		a.parens--
+	}
+
+	demanded := a.demands
+	a.demands = false
+
+	switch {
+	case s.dialect == MySQL && a.restarts(text):
+	case a.kind == notAccount:
+		a.noteOpening(s.dialect, t, text)
+		return
+	case t.kind == literal && a.expects: // adjacent strings are concatenated, so another may follow
+		a.plugin = false
+		a.add(span{t.bodyStart, t.bodyStart + len(t.body)})
+	case s.isLiteralPrefix(t):
+	case demanded && text == "=":
+		a.demands = true
+	case demanded && !s.inVersioned && !isOneOf(text, "null", "password", "random", "?"):
+		a.add(misquotedPassword(s.sql, t))
+		a.expects = false
+	case s.dialect == PostgreSQL:
+		a.expects = t.kind == word && (isPasswordWord(text) || isOneOf(text, "by"))
+		// Elsewhere, the word can be the name of a role or a setting.
+		a.demands = isOneOf(text, "password") && (a.tokens == 1 || isOneOf(a.last[0], "with", "encrypted", "login"))
+	default:
+		a.noteMySQL(text)
+	}
+	a.tokens++
+}
+
+// restarts handles the tokens with which a MySQL account statement begins inside another statement, and
+// reports whether text is one.
+func (a *accountScan) restarts(text string) bool {
+	isSet := a.kind != definesAccount && a.parens == 0 && len(a.opening) > 1 && isOneOf(a.opening[0], "set")
+
+	switch {
+	case isSet && isOneOf(a.opening[1], "statement") && isOneOf(text, "for"):
+		a.opening = a.opening[:0]
+	case isSet && text == ",": // SET autocommit = 1, PASSWORD = '…'
+		if !isOneOf(a.opening[1], "statement") {
+			a.opening = a.opening[:1]
+		}
+		a.kind, a.expects = notAccount, false
+	case a.kind == notAccount && isOneOf(text, "by") && isOneOf(a.last[0], "identified") &&
+		!isOneOf(a.last[1], "rows"): // in a stored program, but not in LOAD XML
+		a.kind = definesAccount
+		a.noteMySQL(text)
+	default:
+		return false
+	}
+	return true
+}
+
+// add records a password, unless it is empty or begins within the previous one.
+func (a *accountScan) add(p span) {
+	if n := len(a.passwords); p.from < p.to && (n == 0 || a.passwords[n-1].to <= p.from) {
+		a.passwords = append(a.passwords, p)
+	}
+}
+
+// misquotedPassword returns a password that starts with t, and is not a string. The statement has a syntax
+// error at t, so the server runs none of it. The password ends before anything that could start a string, a
+// comment or another statement.
+func misquotedPassword(sql string, t *token) span {
+	if t.kind == quotedName {
+		return span{t.bodyStart, t.bodyStart + len(t.body)}
+	}
+
+	end := t.end
+	for end < len(sql) && !isSpace(sql[end]) && strings.IndexByte(";'\"`$[\\#/-", sql[end]) < 0 {
+		end++
+	}
+	return span{t.start, end}
 }
 
 // noteOpening determines the kind of the statement from its first tokens.
@@ -176,20 +253,22 @@ func (a *accountScan) noteOpening(d Dialect, t *token, text string) {
 // noteMySQL determines whether a password can follow a token of a MySQL account statement.
 func (a *accountScan) noteMySQL(text string) {
 	switch {
-	case text == "," && a.kind == assignsPassword: // SET PASSWORD = '…', @s = 'DROP TABLE t'
+	case text == "," && a.kind == assignsPassword: // between the arguments of a function
 		a.kind = unsureAccount
 	case text == ",":
 		a.plugin, a.expects = false, false
 	case text == "=":
 		a.expects = a.kind == assignsPassword
-	case isOneOf(text, "by", "replace"):
-		a.expects = true
+	case isOneOf(text, "by", "replace", "identified"):
+		a.expects, a.demands = true, isOneOf(text, "by") && isOneOf(a.last[0], "identified")
 	case isOneOf(text, "with", "via", "or"):
 		a.plugin, a.expects = true, false
 	case isOneOf(text, "grant"): // WITH GRANT OPTION AS 'root'
 		a.plugin, a.expects = false, false
 	case isOneOf(text, "as", "using"):
 		a.expects = a.plugin
+	case isOneOf(text, "password") && a.kind == definesAccount:
+		a.expects = true
 	case !isOneOf(text, "password", "old_password", "("):
 		a.expects = false
 	}

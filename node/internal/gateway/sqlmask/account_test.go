@@ -22,7 +22,12 @@ var fullTexts = map[sqlmask.Dialect][]string{
 		"DO 'BEGIN PERFORM ''a''; ALTER ROLE a PASSWORD ''«it''''s»''; END' LANGUAGE plpgsql",
 		"DO $$ BEGIN EXECUTE 'ALTER ROLE a PASSWORD ''«x»'''; END $$",
 
+		// Quoting mistakes
+		`ALTER ROLE a PASSWORD "«x y»"; ALTER ROLE b WITH PASSWORD «Pa$$w0rd!» LOGIN; ALTER ROLE c PASSWORD = '«x»'`,
+
 		// Not an account's password, or not under every reading
+		`ALTER ROLE password "superuser"; ALTER ROLE a PASSWORD NULL; CREATE ROLE a IN ROLE password SUPERUSER;` +
+			`ALTER ROLE a SET password = 'kept'`,
 		"UPDATE users SET password = 'kept'; ALTER ROLE a SET app.password TO 'kept'",
 		`ALTER ROLE a PASSWORD 'x\'; DROP TABLE t; --'; SELECT 1`,
 		`SELECT 'a\'; ALTER ROLE a PASSWORD '; DROP TABLE t; --'`,
@@ -41,8 +46,17 @@ var fullTexts = map[sqlmask.Dialect][]string{
 		"PREPARE s FROM 'ALTER USER a IDENTIFIED BY ''«x»'''; EXECUTE IMMEDIATE \"SET PASSWORD = '«y»'\"",
 		"BEGIN NOT ATOMIC CREATE USER a IDENTIFIED BY '«x»'; END",
 		"INSERT INTO t VALUES " + strings.Repeat("('a'),", 50_000) + "('b'); SET PASSWORD = '«x»'",
+		"SET STATEMENT a = 0, b = 1 FOR CREATE USER a IDENTIFIED VIA ed25519 USING PASSWORD('«x»'); DO 'kept'",
+		"SET autocommit = 1, PASSWORD FOR a = PASSWORD('«x»'), @s = 'kept', PASSWORD = '«y»'",
+		"CREATE PROCEDURE p() ALTER USER a IDENTIFIED BY '«x»'; DO 'kept'",
+
+		// Quoting mistakes
+		"ALTER USER a IDENTIFIED BY «x!1» ACCOUNT LOCK; ALTER USER a IDENTIFIED BY `«x y»`;" +
+			"ALTER USER a IDENTIFIED BY «‘x’»; ALTER USER a PASSWORD '«x»'; ALTER USER a IDENTIFIED '«x»'",
 
 		// Not an account's password, or not under every reading
+		"SET @a = IF(1, password = 'kept', 2); SET STATEMENT a = 1 FOR UPDATE t SET a = 1, password = 'kept'",
+		"LOAD XML INFILE 'f' INTO TABLE t ROWS IDENTIFIED BY '<kept>'; CREATE USER a IDENTIFIED BY RANDOM PASSWORD",
 		"SET @password = 'DROP TABLE t'; SET passwd = 'kept'; UPDATE t SET password = 'kept'",
 		"CHANGE MASTER TO MASTER_PASSWORD = 'kept'",
 		`ALTER USER a IDENTIFIED BY 'it\'s'; DO 1`,

@@ -263,7 +263,7 @@ func TestRecognizedPasswordIsMaskedEvenInFullText(t *testing.T) {
 		"CREATE USER a IDENTIFIED BY 'x'": {SQL: "CREATE USER a IDENTIFIED BY '********'", Private: true},
 		"CREATE USER a IDENTIFIED BY 'x', b IDENTIFIED 'y'": {Private: true,
 			SQL:  "CREATE USER a IDENTIFIED BY '********', b IDENTIFIED '********'",
-			Full: "CREATE USER a IDENTIFIED BY '********', b IDENTIFIED 'y'"},
+			Full: "CREATE USER a IDENTIFIED BY '********', b IDENTIFIED '********'"},
 	} {
 		got := mask(sqlmask.MySQL, sql)
 		if got != want {
