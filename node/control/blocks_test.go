@@ -119,6 +119,24 @@ func TestRenameThatShedsBlockIsRefusedUntilBlockIsRepeated(t *testing.T) {
 	}
 }
 
+func TestRouteCannotMoveToRenamedProviderThatLacksBlock(t *testing.T) {
+	t.Parallel()
+	w := startUpgraded(t)
+	files := func(provider string) string {
+		return fmt.Sprintf(`%s{kind: IdentityProvider, name: %s, oidc: {issuer: 'https://127.0.0.1:1', client_id: a}}
+--- {kind: Route, name: wiki, hosts: [wiki.example.com], identity_providers: [%[2]s], answer: {status: 200}}`,
+			idSettings, provider)
+	}
+	w.applies(files("old"))
+	must.Do(t, errOf2(w.revoke(user, "old/eve", true)))
+
+	_, err := w.Apply(t.Context(), "admin/ana", apply(t, files("new")))
+	wantKind(t, "the rename", err, fault.Invalid, "old/eve")
+
+	must.Do(t, errOf2(w.revoke(user, "new/eve", true)))
+	w.applies(files("new"))
+}
+
 func TestBlockWithAddressDoesNotPreventRenameOfProvider(t *testing.T) {
 	t.Parallel()
 	w := startUpgraded(t)

@@ -24,11 +24,12 @@ import (
 //
 // A resource counts as renamed if it is gone from next, and another resource there admits the same callers.
 // The deletion and the creation may be separate changes, as with Terraform. The later change gets the finding.
+// A provider also counts as renamed if a route moves to its successor, because apply deletes nothing by default.
 func (c *Checker) LostBlocks(
 	ctx context.Context, v *state.View, next *resource.Configuration,
 ) (out finding.List, _ error) {
-	orphans := orphanedBlocks(v.Keyring, next)
-	for _, old := range slices.SortedFunc(maps.Keys(orphans), resource.Ref.Compare) {
+	blocks := blocksByOwner(v.Keyring)
+	for _, old := range slices.SortedFunc(maps.Keys(blocks), resource.Ref.Compare) {
 		successors, err := c.successors(ctx, v, next, old)
 		if err != nil {
 			return nil, fmt.Errorf("check the blocks of %s: %w", old, err)
@@ -36,7 +37,7 @@ func (c *Checker) LostBlocks(
 
 		for _, successor := range successors {
 			var lost []string
-			for _, r := range orphans[old] {
+			for _, r := range blocks[old] {
 				if same := v.Keyring.Revocations[r.Kind][renamed(r, successor)]; same == nil || !same.Block {
 					lost = append(lost, r.Value)
 				}
@@ -64,17 +65,17 @@ func lostBlocksFinding(old, successor resource.Ref, lost []string) *iapmeshv1.Fi
 	return finding.New(diag.FindingBlockLost, text, diag.Resource(old.Kind).Refs(successor.Name, old.Name)...)
 }
 
-// orphanedBlocks returns the blocks that depend on the name of a resource that config lacks, by resource.
-func orphanedBlocks(s *keyring.Snapshot, config *resource.Configuration) map[resource.Ref][]*keyring.Revocation {
-	orphans := map[resource.Ref][]*keyring.Revocation{}
+// blocksByOwner returns the blocks that depend on the name of a resource, by resource.
+func blocksByOwner(s *keyring.Snapshot) map[resource.Ref][]*keyring.Revocation {
+	blocks := map[resource.Ref][]*keyring.Revocation{}
 	for _, kind := range []keyring.RevocationKind{keyring.RevokeSubject, keyring.RevokeDevice} {
 		for _, r := range s.Revocations[kind] {
-			if owner := ownerOf(r); r.Block && r.Addresses == "" && config.Document(owner).Spec == nil {
-				orphans[owner] = append(orphans[owner], r)
+			if r.Block && r.Addresses == "" {
+				blocks[ownerOf(r)] = append(blocks[ownerOf(r)], r)
 			}
 		}
 	}
-	return orphans
+	return blocks
 }
 
 // ownerOf returns the resource whose name is part of a revocation of a user, service or device.
@@ -106,8 +107,12 @@ func (c *Checker) successors(
 	deletedNow := spec != nil
 	isNew := func(ref resource.Ref) bool { return v.Config.Document(ref).Spec == nil }
 
-	candidates := slices.DeleteFunc(refsOfKind(next, old.Kind),
-		func(ref resource.Ref) bool { return !deletedNow && !isNew(ref) })
+	candidates := slices.DeleteFunc(refsOfKind(next, old.Kind), func(ref resource.Ref) bool {
+		if next.Document(old).Spec != nil {
+			return old.Kind != "IdentityProvider" || !routeMoves(v.Config, next, old.Name, ref.Name)
+		}
+		return !deletedNow && !isNew(ref)
+	})
 	if !deletedNow && len(candidates) > 0 {
 		if spec, err = c.lastSpec(ctx, old); err != nil {
 			return nil, err
@@ -117,6 +122,17 @@ func (c *Checker) successors(
 	return slices.DeleteFunc(candidates, func(ref resource.Ref) bool {
 		return !sameCallers(v, spec, next.Document(ref).Spec, deletedNow && isNew(ref))
 	}), nil
+}
+
+// routeMoves reports whether a route exchanges one identity provider for another.
+func routeMoves(before, after *resource.Configuration, from, to string) bool {
+	hasOnly := func(r *resource.Route, provider, other string) bool {
+		return r != nil && slices.Contains(r.IdentityProviders, provider) &&
+			!slices.Contains(r.IdentityProviders, other)
+	}
+	return slices.ContainsFunc(after.Routes, func(r *resource.Route) bool {
+		return hasOnly(r, to, from) && hasOnly(before.Route(r.Name), from, to)
+	})
 }
 
 func refsOfKind(config *resource.Configuration, kind string) (refs []resource.Ref) {
