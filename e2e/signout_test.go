@@ -174,10 +174,16 @@ func TestSignOutHidesProtectedPagesFromNextUser(t *testing.T) {
 	next.visits(console)
 	next.signsInAs("ana")
 	next.shows(console, "Sign out")
-	next.script(`document.querySelector("form.me button").click(), ""`)
-	next.shows(console, "You are signed out of the console")
-	next.goesBack()
-	next.shows(login, "")
+	next.follows(a.url(payrollHost, "/.iapmesh/sign_out"), "")
+	last := a.opensTab()
+	last.visits(console)
+	last.shows(console, "Sign out")
+	last.script(`document.querySelector("form.me button").click(), ""`)
+	last.shows(console, "You are signed out of the console")
+	for _, b := range []*browser{next.browser, last} {
+		b.goesBack()
+		b.shows(login, "")
+	}
 }
 
 // The following methods poll with scripts, because chromedp's other actions do not notice that a page was

@@ -281,8 +281,9 @@ func signOut(r *web.Request) {
 }
 
 // markSignedOut makes the provider prompt at the browser's next sign-in. It also cancels unfinished sign-ins,
-// which began without a prompt.
+// which began without a prompt, and removes the pages of other tabs from the back-forward cache.
 func markSignedOut(r *web.Request) {
+	r.Writer.Header().Set("Clear-Site-Data", `"cache"`)
 	setCookie(r, signedOutCookie, "1", signedOutLife, http.SameSiteLaxMode)
 	for _, name := range attemptCookies() {
 		if cookie(r, name) != "" {
