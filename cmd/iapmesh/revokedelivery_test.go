@@ -104,4 +104,6 @@ func TestRevokeSucceedsWhileProxyIsDown(t *testing.T) {
 	mesh.OutlastSilence()
 
 	line.expectOutput(0, "in force on 1 of 3 nodes", "", "revoke", "user", "dev/1", "--block", "--force")
+	line.expectOutput(0, "not reachable from the mesh or from here: crashed-1.", "", "revoke", "user", "dev/2",
+		"--block", "--force")
 }

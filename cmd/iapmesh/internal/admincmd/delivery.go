@@ -70,6 +70,7 @@ func (d *delivery) await(ctx context.Context, r *iapmeshv1.Rollout) error {
 		running := d.running(r)
 		switch {
 		case len(running) == 0 && (!everywhere || len(r.Behind) == 0):
+			d.noteSilent(r)
 			return nil
 		case time.Now().Before(deadline):
 		case len(running) == 0:
@@ -161,6 +162,14 @@ func (d *delivery) countConfirmed(r *iapmeshv1.Rollout) {
 
 	if before > 0 && len(r.Behind) == 0 {
 		r.Complete, r.AllNodes = true, true
+	}
+}
+
+// noteSilent names the lagging nodes that seem to be down, but did not announce a shutdown.
+func (d *delivery) noteSilent(r *iapmeshv1.Rollout) {
+	if silent := slices.DeleteFunc(d.lagging(r), d.hasShutDown); len(silent) > 0 {
+		d.c.Note("not reachable from the mesh or from here: %s. A proxy that is cut off, rather than down, "+
+			"allows access until max_staleness", namesOf(silent))
 	}
 }
 

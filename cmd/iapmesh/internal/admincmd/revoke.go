@@ -47,7 +47,8 @@ any node. In these cases the exit status is 4, meaning that the revocation is no
 If the revocation is committed but some nodes lack it, they may be cut off from the control plane and
 still serving. With a stored profile, the CLI sends them the signed revocation itself. The exit status
 is 1 if a running node has not confirmed the revocation within 15 seconds, or with --wait, if any node
-has not confirmed it within --wait-timeout.`
+has not confirmed it within --wait-timeout. A node that neither the mesh nor the CLI reaches counts
+as down.`
 
 // newRevokeTargetCommand sets up cmd to revoke the object named by its argument. If prepare is not nil, it
 // runs first. It may modify the request, or handle the command itself and return done = true.
