@@ -79,7 +79,7 @@ func (s Staleness) String() string {
 
 	when := "in " + phrase.About(s.Next)
 	if phrase.About(s.Last) != phrase.About(s.Next) {
-		when = "between " + phrase.About(s.Next) + " and " + phrase.About(s.Last) + " from now"
+		when = "within " + phrase.About(s.Last) + ", the first " + when
 	}
 
 	switch {

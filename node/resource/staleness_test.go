@@ -27,7 +27,7 @@ func TestStalenessGivesTimeLeftForSelectedRoutes(t *testing.T) {
 		{"plain", day, "max_staleness stops all routes in 0 seconds", false},
 		{"plain", day + 1, "max_staleness has stopped all routes", true},
 		{"plain,long", -1, "max_staleness has stopped all routes", true},
-		{"plain,strict", 0, "max_staleness stops all routes between 1 hour and 1 day from now", false},
+		{"plain,strict", 0, "max_staleness stops all routes within 1 day, the first in 1 hour", false},
 		{"plain,open", time.Hour, "max_staleness stops 1 of 2 routes in 23 hours", false},
 		{"", 2 * day, "max_staleness has stopped 2 of 4 routes, and stops 1 more in 5 days", false},
 		{"", -1, "max_staleness has stopped 3 of 4 routes", false},

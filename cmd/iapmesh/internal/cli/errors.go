@@ -3,6 +3,7 @@ package cli
 import (
 	"bytes"
 	"context"
+	"crypto/x509"
 	"errors"
 	"fmt"
 	"strconv"
@@ -145,6 +146,12 @@ func (c *Context) Remedy(cmd *cobra.Command, err error) string {
 	}
 
 	if fault.CodeOf(err) == diag.ErrorServerNotTrusted {
+		// gRPC keeps only the text of the handshake's error.
+		if strings.Contains(err.Error(), x509.CertificateInvalidError{Reason: x509.Expired}.Error()) {
+			return "No request was sent. A control node's certificate expires if the node has no leader for up to a " +
+				"day. Start the control nodes that are down, and check this machine's clock. /readyz on a proxy " +
+				"says how long it still serves users."
+		}
 		return "No request was sent. The server at this address is not a control node of your mesh, or it was " +
 			"revoked. Check control_nodes in the profile, or ask another administrator for a new profile."
 	}
