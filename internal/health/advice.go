@@ -61,6 +61,11 @@ func AdviceAbout(w *iapmeshv1.Warning) Advice {
 		a.Title = "Some upstreams of route %s have no proxy"
 		a.Meaning = "The route's other upstreams serve its users."
 		a.Do = "add a proxy to the region. If every proxy can reach these upstreams, remove their region instead."
+	case w.Code == diag.WarnRouteNoProxy:
+		a.Do = "start or add a proxy for the route. If every proxy can reach its upstreams, remove their region " +
+			"instead."
+	case w.Code == diag.WarnRuleForwarder:
+		a.Do = "if the sender is your load balancer, add its address to trusted_proxies in Settings."
 	case w.Code == diag.WarnDuplicateAddress:
 		a.Title = "Nodes in %s advertise the same address"
 		a.Meaning = "Connections that are meant for one of these nodes go to another, and fail."

@@ -19,7 +19,9 @@ import (
 const (
 	seenLimit = 4 << 10 // bytes
 
-	sharedAddress    = ". As a result, ips rules, rate limits and audit records see this address for every user"
+	sharedAddress  = ". As a result, ips rules, rate limits and audit records see this address for every user"
+	unknownAddress = ". As a result, rate limits and audit records see this address for every user behind it, " +
+		"and ips rules do not trust the forwarded addresses"
 	useProxyProtocol = "enable the PROXY protocol on the load balancer, and add its address to " +
 		"listen.proxy_protocol in node.yaml. trusted_proxies is only for HTTP load balancers"
 	compareAudit = "access an application from another network, and compare your address with the one in " +
@@ -75,7 +77,7 @@ func judgeClientAddress(
 			"configure it to set X-Forwarded-For, and make sure that its address is in trusted_proxies in Settings")
 	case seen.Forwarded && (!seen.Trusted || seen.Client != seen.Origin):
 		return area.Finding(object, fmt.Sprintf("the load balancer at %s forwards requests, but is not in "+
-			"trusted_proxies%s", seen.Client, sharedAddress),
+			"trusted_proxies%s", seen.Client, unknownAddress),
 			"if this load balancer or CDN is yours, add its addresses to trusted_proxies in Settings")
 	case seen.Forwarded:
 		return area.OK(object, "the proxy takes the client address from X-Forwarded-For")
@@ -113,5 +115,5 @@ func checkForwarders(object health.Topic, forwarders []netip.Addr) []*iapmeshv1.
 		addresses = append(addresses, a.String())
 	}
 	return []*iapmeshv1.Check{health.AreaNodes.Finding(object, "it gets requests with X-Forwarded-For from "+
-		health.Some(addresses)+", which is not in trusted_proxies"+sharedAddress+" behind it", clientaddr.Remedy)}
+		health.Some(addresses)+", which is not in trusted_proxies"+unknownAddress, clientaddr.Remedy)}
 }

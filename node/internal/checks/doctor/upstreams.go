@@ -86,6 +86,8 @@ func tryURL(ctx context.Context, targets []*proxy.Target, running slots, caller 
 	what := "upstream " + url + " of route "
 	if targets[0].Config.Node != "" {
 		what = "the link to proxy " + strings.TrimPrefix(url, upstream.NodeURL) + ", for route "
+	} else if strings.HasPrefix(url, upstream.NodeURL) { // the placeholder for a region without a proxy
+		what = "the upstreams of route "
 	}
 	for key, c := range checks {
 		c.Object = health.Clip(what + health.Some(routes[key]))
