@@ -10,6 +10,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"strings"
 	"testing"
 
@@ -206,7 +207,9 @@ func (b *checkedBrowser) seesEndUserPages() {
 ---
 {kind: Route, name: tunnel, hosts: [tunnel.localhost], identity_providers: [dev],
  upstreams: [{url: "tcp://`+west.Proxy+`"}], allow: [{authenticated: true}]}`)
-	b.mesh.Run("apply", "-f", branded, "--wait")
+	_, refusal := b.mesh.Try("apply", "-f", branded)
+	allow := regexp.MustCompile(`--allow-revert \S+`).FindString(fmt.Sprint(refusal))
+	b.mesh.Run(append([]string{"apply", "-f", branded, "--wait"}, strings.Fields(allow)...)...)
 
 	b.clicks("Your applications")
 	b.checks("portal", "Example Company", "Echo", "iapmesh connect tunnel.localhost:")

@@ -172,11 +172,17 @@ func TestDocumentedCIScriptsManageMeshFromTwoRepositories(t *testing.T) {
 
 		mfa := fmt.Sprint("crm-require-mfa-", i)
 		first := r.commit(services[i], ciRoute("crm"))
-		r.run(repo.apply, first, 0, "Route/crm")
+		allowRevert := regexp.MustCompile(`--allow-revert \S+`)
+		create := repo.apply
+		if i > 0 { // the first repository has deleted the route together with its MFA requirement
+			allow := allowRevert.FindString(r.run(create, first, 1, "without Policy/crm-require-mfa-0"))
+			create.script = strings.Replace(create.script, "--yes", "--yes "+allow, 1)
+		}
+		r.run(create, first, 0, "Route/crm")
 
 		t.Log("a revert is refused, and allowing it does not allow the next one")
 		byHand(ciRoute("crm") + "title: Theirs\n")
-		allow := regexp.MustCompile(`--allow-revert \S+`).FindString(both(first, 1, "urgent", "--allow-revert"))
+		allow := allowRevert.FindString(both(first, 1, "urgent", "--allow-revert"))
 		r.shell("iapmesh diff -f mesh.yaml --refuse-reverts --prune-applied --applied-by service/"+repo.apply.service,
 			1, allow) // as an owner
 		repo.apply.script = strings.Replace(repo.apply.script, "--yes", "--yes "+allow, 1)

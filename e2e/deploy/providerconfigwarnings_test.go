@@ -81,7 +81,7 @@ func TestTerraformConfigWarnsOncePerCommand(t *testing.T) {
 	warnsOnce("plan", "Warning: Route/wiki becomes public", "the default applies")
 	warnsOnce("apply -auto-approve", "Warning: Route/wiki becomes public", "the default applies")
 
-	tf.write(configBlock("main", public))
+	tf.write(configBlock("main", strings.Replace(public, "true", `true, paths = ["/public/"]`, 1)))
 	warnsOnce("plan -refresh=false -out=saved", "Policy/wiki-admin has a forbid")
 	warnsOnce("apply saved", "Policy/wiki-admin has a forbid")
 	warnsOnce("destroy -auto-approve", "Who loses access to wiki")

@@ -100,10 +100,10 @@ func TestTerraformPlansNoChangesAfterImportByOlderProvider(t *testing.T) {
 			current, released := m.tf.withFastStartup(), m.tf.released(program(t))
 			m.Run("apply", "-f", m.Write("mesh.yaml", filesToImport))
 
-			// Routes and zones gained attributes in 0.5 and 0.6, which changes an output of the whole resource.
+			// The resources have gained attributes since, which changes an output of the whole resource.
 			write := func(lines ...string) {
-				onlyPolicy := strings.NewReplacer("[iapmesh_route.hr, ", "[", ", iapmesh_zone.inner]", "]")
-				current.write(onlyPolicy.Replace(importedBlocks(lines...)))
+				resources, _, _ := strings.Cut(importedBlocks(lines...), `output "whole"`)
+				current.write(resources)
 			}
 			write()
 			released.run("import iapmesh_route.hr hr")

@@ -174,7 +174,8 @@ func TestTerraformRestoresRouteForbidPolicies(t *testing.T) {
 		"--delete route/b --delete route/a --delete policy/both")
 	f.awaitStatus(http.StatusForbidden, "/a/admin", "/b/admin")
 	unpin()
-	f.shell(command)
+	// An earlier command deleted the same route, so deleting it again reverts Terraform's change.
+	f.shell(command + " $(" + command + " 2>&1 | grep -o -- '--allow-revert [0-9.]*')")
 	tf.run("destroy -auto-approve")
 	f.checkDeleted("route/a", "route/b", "policy/both")
 
