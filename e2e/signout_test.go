@@ -174,7 +174,7 @@ func TestSignOutHidesProtectedPagesFromNextUser(t *testing.T) {
 	next.visits(console)
 	next.signsInAs("ana")
 	next.shows(console, "Sign out")
-	next.follows(a.url(payrollHost, "/.iapmesh/sign_out"), "")
+	next.follows(strings.TrimSuffix(console, "/")+"/keys", "Sign out")
 	last := a.opensTab()
 	last.visits(console)
 	last.shows(console, "Sign out")

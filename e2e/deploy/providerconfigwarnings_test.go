@@ -82,8 +82,8 @@ func TestTerraformConfigWarnsOncePerCommand(t *testing.T) {
 	warnsOnce("apply -auto-approve", "Warning: Route/wiki becomes public", "the default applies")
 
 	tf.write(configBlock("main", strings.Replace(public, "true", `true, paths = ["/public/"]`, 1)))
-	warnsOnce("plan -refresh=false -out=saved", "Policy/wiki-admin has a forbid")
-	warnsOnce("apply saved", "Policy/wiki-admin has a forbid")
+	warnsOnce("plan -refresh=false -out=saved", "no longer denied by wiki-admin")
+	warnsOnce("apply saved", "no longer denied by wiki-admin")
 	warnsOnce("destroy -auto-approve", "Who loses access to wiki")
 }
 

@@ -174,8 +174,7 @@ func TestTerraformRestoresRouteForbidPolicies(t *testing.T) {
 		"--delete route/b --delete route/a --delete policy/both")
 	f.awaitStatus(http.StatusForbidden, "/a/admin", "/b/admin")
 	unpin()
-	// An earlier command deleted the same route, so deleting it again reverts Terraform's change.
-	f.shell(command + " $(" + command + " 2>&1 | grep -o -- '--allow-revert [0-9.]*')")
+	f.shell(command)
 	tf.run("destroy -auto-approve")
 	f.checkDeleted("route/a", "route/b", "policy/both")
 
@@ -213,7 +212,8 @@ func TestTerraformRestoresRouteForbidPolicies(t *testing.T) {
 	command = f.fails("apply -auto-approve", "has restored Policy/a-restored-")
 	f.awaitStatus(http.StatusForbidden, "/a/admin", "/b/admin")
 	unpin()
-	f.shell(command)
+	// An earlier command deleted the same route, so deleting it again reverts Terraform's change.
+	f.shell(command + " $(" + command + " 2>&1 | grep -o -- '--allow-revert [0-9.]*')")
 	tf.run("destroy -auto-approve")
 	f.checkDeleted("route/a", "route/b", "policy/a")
 }

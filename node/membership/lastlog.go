@@ -190,7 +190,7 @@ func (l *lastLog) findReachable(
 		probes.Go(func() {
 			for range wait.NowAndTicks(ctx, time.Second) {
 				if conn, err := dialer.Dial(ctx, peer.ProtoAudit, a.NodeId, a.Address); err == nil {
-					conn.Close()
+					_ = conn.Close() // only the handshake matters
 					reached <- i
 					cancel()
 					return

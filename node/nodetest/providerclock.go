@@ -11,8 +11,8 @@ import (
 	"github.com/go-jose/go-jose/v4/jwt"
 )
 
-// SyncProviderClock makes the identity provider date its ID tokens by the mesh's simulated clock, so that users
-// can still sign in after Drift.
+// SyncProviderClock makes the identity provider date its ID tokens by the mesh's simulated clock, so that
+// users can still sign in after Drift.
 func (m *Mesh) SyncProviderClock() {
 	t := m.services.transmitter
 

@@ -67,8 +67,8 @@ func (c *Configuration) Staleness(selector string, age time.Duration, known bool
 // AllStopped reports whether the proxy has routes, and refuses all of them.
 func (s Staleness) AllStopped() bool { return s.Routes > 0 && s.Stopped == s.Routes }
 
-// String returns a clause such as "max_staleness stops all routes in 23 hours 50 minutes". It returns "" if no
-// route will stop.
+// String returns a clause such as "max_staleness stops all routes in 23 hours 50 minutes". It returns "" if
+// no route will stop.
 func (s Staleness) String() string {
 	routes := func(n int) string {
 		if n == s.Routes {

@@ -158,7 +158,7 @@ func (d *delivery) loadStatus(ctx context.Context) {
 func (d *delivery) countConfirmed(r *iapmeshv1.Rollout) {
 	before := len(r.Behind)
 	r.Behind = slices.DeleteFunc(r.Behind, func(n *iapmeshv1.NodeBehind) bool { return d.confirmed[n.NodeId] })
-	r.InForce += uint32(before - len(r.Behind)) //nolint:gosec // the list has only shrunk
+	r.InForce += uint32(before - len(r.Behind))
 
 	if before > 0 && len(r.Behind) == 0 {
 		r.Complete, r.AllNodes = true, true

@@ -20,11 +20,13 @@ import (
 )
 
 // LostBlocks returns a finding for each rename that would shed a block. Only a block with an email address
-// is independent of names. The others contain the name of an IdentityProvider, a Service or a DeviceAuthority.
+// is independent of names. The others contain the name of an IdentityProvider, a Service or a
+// DeviceAuthority.
 //
 // A resource counts as renamed if it is gone from next, and another resource there admits the same callers.
-// The deletion and the creation may be separate changes, as with Terraform. The later change gets the finding.
-// A provider also counts as renamed if a route moves to its successor, because apply deletes nothing by default.
+// The deletion and the creation may be separate changes, as with Terraform, and the later one gets the
+// finding. A provider also counts as renamed if a route moves to its successor, because apply deletes nothing
+// by default.
 func (c *Checker) LostBlocks(
 	ctx context.Context, v *state.View, next *resource.Configuration,
 ) (out finding.List, _ error) {
@@ -60,8 +62,8 @@ func lostBlocksFinding(old, successor resource.Ref, lost []string) *iapmeshv1.Fi
 	}
 
 	slices.Sort(lost)
-	text := fmt.Sprintf("%s: it replaces %s, whose blocks would not apply under the new name: %s. First unblock "+
-		"each, or block it under the new name: iapmesh revoke %s", successor, old, some(lost), command)
+	text := fmt.Sprintf("%s: it replaces %s, whose blocks would not apply under the new name: %s. First "+
+		"unblock each, or block it under the new name: iapmesh revoke %s", successor, old, some(lost), command)
 	return finding.New(diag.FindingBlockLost, text, diag.Resource(old.Kind).Refs(successor.Name, old.Name)...)
 }
 
@@ -199,7 +201,8 @@ func sharesCA(a, b *resource.DeviceAuthority) bool {
 	theirs, _ := b.CAs()
 
 	return slices.ContainsFunc(ours, func(ca resource.DeviceCA) bool {
-		return slices.ContainsFunc(theirs, func(o resource.DeviceCA) bool { return o.Fingerprint == ca.Fingerprint })
+		return slices.ContainsFunc(theirs,
+			func(other resource.DeviceCA) bool { return other.Fingerprint == ca.Fingerprint })
 	})
 }
 
