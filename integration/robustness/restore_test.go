@@ -154,11 +154,12 @@ func (c *cluster) restoreNewMesh([]string) error {
 	first := c.controls[0]
 	c.wipe(first, "")
 	first.Configure(func(config *node.Config) { config.Join = node.Join{} })
-	_, err := bootstrap.Restore(c.t.Context(), bootstrap.RestoreConfig{
+	made, err := bootstrap.Restore(c.t.Context(), bootstrap.RestoreConfig{
 		Config: first.Config(), Snapshot: c.mesh.Open(c.backup.snapshot), Epoch: c.epoch + 1,
 		Sign: func(s *keyring.RestorationStatement) ([]byte, error) { return backup.Sign(c.mesh.Profile(), s) },
 	})
 	c.must(err)
+	c.mesh.UseRecovered(made.Owner)
 
 	first.joined = true
 	c.rebuildControlPlane(first)

@@ -310,7 +310,7 @@ func (r *Region) Recover(reported ...keyring.Denial) (*bootstrap.Recovered, erro
 	made, err := bootstrap.Recover(r.mesh.t.Context(), bootstrap.RecoverConfig{Config: r.config,
 		Sign: r.mesh.sign, Ask: ask, Logger: r.mesh.logger(), Now: r.mesh.now})
 	if err == nil {
-		profile.UseRecovered(&r.mesh.created.Profile, made.Owner.Certificate, made.Owner.Roots)
+		r.mesh.UseRecovered(made.Owner)
 	}
 	return made, err
 }
@@ -336,7 +336,12 @@ func (r *Region) Rebootstrap(s Snapshot, reported ...keyring.Denial) {
 	if made.MeshID != m.created.MeshID {
 		m.t.Fatalf("ID of the restored mesh = %s, want %s", made.MeshID, m.created.MeshID)
 	}
-	profile.UseRecovered(&m.created.Profile, made.Owner.Certificate, made.Owner.Roots)
+	m.UseRecovered(made.Owner)
+}
+
+// UseRecovered updates the owner's profile after an offline restore or recovery, as the CLI does.
+func (m *Mesh) UseRecovered(owner *bootstrap.OwnerCertificate) {
+	profile.UseRecovered(&m.created.Profile, owner.Certificate, owner.Roots)
 }
 
 // Answer returns the X-Iapmesh-Response header that the node sends to a new browser. It returns "" if the
