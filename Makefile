@@ -122,14 +122,6 @@ test: $(TOOLS)/.test ## run unit tests and the core mesh tests; needs only go an
 	@$(GO_TEST) -short -timeout 20m -p $(AT_ONCE) -parallel $(call PARALLEL,4) $(ARGS) \
 		-- $(filter-out $(LONG_PACKAGES),$(PACKAGES)) ./$(PROVIDER)/...
 
-# The supported Go releases, each with the patch release that is tested. The go command downloads a missing one.
-TOOLCHAIN_go1.26 := go1.26.8
-TOOLCHAIN_go1.27 := go1.27.3
-
-.PHONY: test-go1.26 test-go1.27
-test-go1.26 test-go1.27: test-%:
-	GOTOOLCHAIN=$(TOOLCHAIN_$*) $(MAKE) --no-print-directory test ARGS="-v -count=1 $$ARGS"
-
 .PHONY: test-all
 test-all: $(TOOLS)/.test ## make test and the long tests: all mesh scenarios, CLI scripts and exhaustive searches
 	@$(GO_TEST) -timeout 45m -p $(AT_ONCE) -parallel $(call PARALLEL,4) $(ARGS) \
@@ -185,11 +177,11 @@ $(AXE)/.installed: e2e/axe/package.json e2e/axe/package-lock.json
 MCP := $(CURDIR)/$(BUILD)/mcp
 
 .PHONY: mcp
-mcp: $(MCP)/.installed ## install MCP clients, a server and the conformance suite, with a recent Node.js from conda-forge; needs micromamba
+mcp: $(MCP)/.installed ## install MCP clients, a server and the conformance suite, with Node.js 26 from conda-forge; needs micromamba
 
 $(MCP)/.installed: e2e/mcp/package.json e2e/mcp/package-lock.json
 	$(REMOVE_ABSOLUTE) $(MCP) && mkdir -p $(MCP) && cp $^ $(MCP)
-	micromamba create -y -q -p $(MCP)/node -c conda-forge nodejs=24
+	micromamba create -y -q -p $(MCP)/node -c conda-forge nodejs=26
 	PATH=$(MCP)/node/bin:$$PATH npm ci --prefix $(MCP) --ignore-scripts --no-audit --no-fund
 	@touch $@
 
@@ -336,7 +328,7 @@ chaos: build ## inject random faults for CHAOS (30m): network, disks, clocks, pr
 		go test -vet=off -count=1 -timeout 0 -parallel 2 -v -artifacts -outputdir $(abspath $(BUILD))/chaos -run '^TestMeshRecoversFromFaults$$' $(ARGS) ./e2e
 
 .PHONY: qualify
-qualify: ## make test with both Go releases, e2e-docs, e2e-apps, e2e-release and ten minutes each of robustness and chaos, with a table of results; SUITES='chaos e2e-docs' selects some
+qualify: ## e2e-docs, e2e-apps, e2e-release and ten minutes each of robustness and chaos, with a table of results; SUITES='chaos e2e-docs' selects some
 	@exec tools/qualify.sh $(SUITES) $(SUITE)
 
 # Fail if any command in a pipeline fails.

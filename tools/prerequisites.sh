@@ -89,7 +89,7 @@ require() {
 			needs_micromamba=true
 			packages+=(chromium-headless-shell)
 			;;
-		robustness | test-go*) ;;
+		robustness) ;;
 		chaos) packages+=(mount strace iproute2 nftables) ;; # disks that are full or hang, and firewalls
 		release) packages+=(apt-utils createrepo-c gpg gpg-agent gpgv jq rpm zip) ;; # signed repositories
 		*) fail "unknown target \"$target\"; choose from: $targets" ;;

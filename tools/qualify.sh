@@ -6,7 +6,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-all=(e2e-docs test-go1.26 test-go1.27 robustness chaos e2e-apps e2e-release) # shortest first
+all=(e2e-docs robustness chaos e2e-apps e2e-release) # shortest first
 logs=.build/qualify
 # The lines to show while a suite runs: top-level tests, chaos scenarios and robustness seeds.
 progress='^=== (RUN|CONT) +[^/]+$|^--- (PASS|FAIL|SKIP): |: (PASSED|FAILED): |: seed [0-9]+ (passed|failed)'
@@ -29,8 +29,7 @@ stop() {
 
 # run SUITE LOG runs a suite, shows its tests as they start and finish, and returns the exit status of make.
 run() {
-	local group status=0 progress=$progress
-	[[ $1 != test-* ]] || progress='^(ok|FAIL)[[:space:]]|^--- FAIL: ' # thousands of tests, so show packages
+	local group status=0
 
 	set -m # gives the suite its own process group, so that one signal reaches all of its processes
 	(make --no-print-directory "$1" 2>&1 | tee "$2" |

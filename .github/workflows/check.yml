@@ -20,7 +20,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     container:
-      image: golang:1.26-bookworm
+      image: golang:1.27-bookworm
       options: --privileged --init # the end-to-end tests create network namespaces
     steps:
       - uses: actions/checkout@v5
@@ -36,17 +36,3 @@ jobs:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
       - run: .ci/run ${{ matrix.part }}
-
-  # The jobs above use the oldest supported Go release.
-  test-newest-go:
-    runs-on: ubuntu-24.04
-    timeout-minutes: 45
-    container:
-      image: golang:1.27-bookworm
-    steps:
-      - uses: actions/checkout@v5
-        with:
-          fetch-depth: 0
-          persist-credentials: false
-      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - run: make build test

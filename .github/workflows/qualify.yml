@@ -15,10 +15,10 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        suite: [e2e-docs, test-go1.26, test-go1.27, robustness, chaos, e2e-apps, e2e-release]
+        suite: [e2e-docs, robustness, chaos, e2e-apps, e2e-release]
     runs-on: ubuntu-24.04
     container:
-      image: golang:1.26-bookworm
+      image: golang:1.27-bookworm
       options: --privileged --init # the tests create namespaces, mounts and containers
     env:
       SUITES: ${{ matrix.suite }}

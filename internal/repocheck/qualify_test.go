@@ -57,7 +57,6 @@ func TestQualifyReportsSuiteResultsAndExitStatus(t *testing.T) {
 	const makefile = `
 PRINT = @printf '%s (0.00s)\n'
 e2e-docs:    ; $(PRINT) '--- FAIL: TestA' '    --- FAIL: TestA/x' '--- PASS: TestB'; false
-test-go%:    ; $(PRINT) '--- PASS: TestA' 'ok  $@'
 robustness:  ; $(PRINT) '--- PASS: TestA' '    --- SKIP: TestA/x'
 chaos:       ; $(PRINT) '--- PASS: TestA' '--- SKIP: TestB' "$$CI $(CHAOS) $(ROBUSTNESS)"
 e2e-apps:    ; $(PRINT) '--- PASS: TestA'; echo 'undefined: x' >&2; false
@@ -70,8 +69,6 @@ e2e-release: ; @echo 'ok [no tests to run]'
 	}{
 		"all suites": {"", 1, []string{
 			`e2e-docs FAILED \w+ 1 0 .build/qualify/e2e-docs.log TestA/x`,
-			`ok test-go1.26 .*`, `test-go1.26 passed \w+ 1 0 .*`,
-			`ok test-go1.27 .*`, `test-go1.27 passed \w+ 1 0 .*`,
 			`robustness NO TESTS RAN \w+ 0 1 .*`,
 			`chaos passed \w+ 1 1 .build/qualify/chaos.log -`,
 			`e2e-apps FAILED .*`, `undefined: x`,
@@ -156,13 +153,6 @@ func TestEverySuiteHasPrerequisitesAndWeeklyJob(t *testing.T) {
 	jobs := strings.Split(find(".github/workflows/qualify.yml", `suite: \[(.+)\]`), ", ")
 	if !slices.Equal(suites, jobs) {
 		t.Errorf("make qualify runs %q, but the workflow runs %q", suites, jobs)
-	}
-
-	for _, suite := range suites {
-		if release, ok := strings.CutPrefix(suite, "test-go"); ok {
-			find("Makefile", `TOOLCHAIN_go`+release+` := (go`+release+`\.\d+)`)
-			find(".github/workflows/check.yml", `image: (golang:`+release+`)-`)
-		}
 	}
 
 	want, err := list(suites...)

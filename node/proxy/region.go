@@ -18,7 +18,6 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/internal/proxying/drain"
 	"github.com/iapmesh/iapmesh/node/internal/proxying/gate"
-	"github.com/iapmesh/iapmesh/node/internal/proxying/httpcompat"
 	"github.com/iapmesh/iapmesh/node/internal/proxying/inflow"
 	"github.com/iapmesh/iapmesh/node/internal/proxying/peerpool"
 	"github.com/iapmesh/iapmesh/node/resource"
@@ -178,7 +177,7 @@ func (p *Proxy) newNodeServer(sender func(net.Conn) *keyring.Node) *http.Server 
 
 	s.Protocols.SetHTTP1(true) // for WebSockets
 	s.Protocols.SetUnencryptedHTTP2(true)
-	httpcompat.ConfigureServer(s)
+	overrideDefaults(s)
 	return s
 }
 

@@ -5,6 +5,7 @@ import (
 	"crypto/tls"
 	"fmt"
 	"log/slog"
+	"math"
 	"net"
 	"net/http"
 	"slices"
@@ -16,7 +17,6 @@ import (
 	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/node/internal/proxying/batch"
 	"github.com/iapmesh/iapmesh/node/internal/proxying/drain"
-	"github.com/iapmesh/iapmesh/node/internal/proxying/httpcompat"
 	"github.com/iapmesh/iapmesh/node/internal/proxying/inflow"
 )
 
@@ -117,7 +117,7 @@ func (p *Proxy) Run(ctx context.Context, l net.Listener) error {
 		ErrorLog: slog.NewLogLogger(p.cfg.Logger.Handler(), slog.LevelDebug),
 	}
 	p.offerEntrance(ctx, s)
-	httpcompat.ConfigureServer(s)
+	overrideDefaults(s)
 
 	err := p.serve(ctx, l, s, func(*drain.Server) error {
 		return inflow.ServeTLS(s, &batch.Listener{Listener: l})
@@ -178,4 +178,14 @@ func (p *Proxy) serve(
 func draining(r *http.Request) bool {
 	s, ok := r.Context().Value(serverKey{}).(*server)
 	return ok && s.conns != nil && s.conns.Draining()
+}
+
+// overrideDefaults changes the defaults of net/http that do not suit a proxy.
+func overrideDefaults(s *http.Server) {
+	// MaxHeaderBytes remains the only limit. By default, the server also refuses more than 500 header lines.
+	s.MaxHeaderValueCount = math.MaxInt32
+
+	// Other proxies multiplex many users on one connection, so one user's Priority header must not delay the
+	// others.
+	s.DisableClientPriority = true
 }

@@ -18,7 +18,6 @@ import (
 	"golang.org/x/net/http2/hpack"
 
 	"github.com/iapmesh/iapmesh/audit"
-	"github.com/iapmesh/iapmesh/node/internal/proxying/httpcompat"
 	"github.com/iapmesh/iapmesh/node/internal/proxying/inflow"
 	"github.com/iapmesh/iapmesh/node/internal/proxying/shed"
 	"github.com/iapmesh/iapmesh/node/proxy"
@@ -41,7 +40,7 @@ func newUploadMesh(t *testing.T, memory int64, frameSize int, handler http.Handl
 	app.Config.Protocols.SetUnencryptedHTTP2(true)
 	app.Config.HTTP2 = &http.HTTP2Config{MaxReadFrameSize: frameSize, MaxReceiveBufferPerStream: 64 << 10,
 		MaxReceiveBufferPerConnection: 4<<20 - 1}
-	httpcompat.ConfigureServer(app.Config)
+	app.Config.MaxHeaderValueCount = 1 << 20
 	app.Start()
 	t.Cleanup(app.Close)
 
@@ -450,7 +449,7 @@ func TestBodyOfRefusedHTTP2UploadIsClosed(t *testing.T) {
 	}
 }
 
-// By default, Go 1.27 refuses more than 500 header lines, and Go 1.26 does not.
+// By default, net/http refuses more than 500 header lines.
 func TestRequestHeadersAreLimitedBySizeNotByCount(t *testing.T) {
 	t.Parallel()
 	const lines = 600

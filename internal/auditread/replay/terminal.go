@@ -9,10 +9,10 @@ import (
 	"unicode"
 	"unicode/utf8"
 
+	"charm.land/cvt"
 	uv "github.com/charmbracelet/ultraviolet"
 	"github.com/charmbracelet/x/ansi"
 	"github.com/charmbracelet/x/ansi/parser"
-	"github.com/charmbracelet/x/vt"
 
 	"github.com/iapmesh/iapmesh/internal/auditread/transcript"
 )
@@ -68,14 +68,14 @@ type modes struct {
 
 // screen is an emulator together with the transcript state of its rows.
 type screen struct {
-	vt          *vt.Emulator
+	vt          *cvt.Emulator
 	lines       []*row
 	top, bottom int  // the scrolling region, rows [top, bottom)
 	full        bool // the last column was printed, so the next character wraps
 }
 
 func newScreen(s size) *screen {
-	e := vt.NewEmulator(s.columns, s.rows)
+	e := cvt.NewEmulator(s.columns, s.rows)
 	e.SetScrollbackSize(1)
 	out := &screen{vt: e, bottom: s.rows}
 	out.send(ansi.ResetModeAutoWrap)
@@ -185,7 +185,7 @@ func (t *terminal) print(r rune) {
 		if width < 1 || width > 2 || !unicode.IsGraphic(r) {
 			text, width = string(utf8.RuneError), 1
 		}
-	} else if drawn := vt.SpecialDrawing[byte(r)]; drawn != "" && t.drawing[t.shifted] {
+	} else if drawn := cvt.SpecialDrawing[byte(r)]; drawn != "" && t.drawing[t.shifted] {
 		text = drawn
 	}
 

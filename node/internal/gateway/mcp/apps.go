@@ -3,6 +3,7 @@ package mcp
 import (
 	"bytes"
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -120,7 +121,7 @@ func (l *ToolLookup) resultIn(h http.Header, body []byte) []byte {
 
 func (l *ToolLookup) resultOf(message []byte) []byte {
 	message = bytes.TrimSpace(message)
-	if !isValid(message) || text(member(message, "id")) != l.id {
+	if !json.Valid(message) || text(member(message, "id")) != l.id {
 		return nil
 	}
 	return member(message, "result")

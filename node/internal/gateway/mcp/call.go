@@ -102,7 +102,7 @@ func withoutSecrets(uri string) string {
 // Parse parses one JSON-RPC message. On error, the returned Call still has the ID if it could be read.
 func Parse(body []byte) (Call, *Error) {
 	c := Call{Body: body}
-	if !utf8.Valid(body) || !isValid(body) {
+	if !utf8.Valid(body) || !json.Valid(body) {
 		return c, bad(codeParse, "the body is not valid JSON in UTF-8")
 	}
 

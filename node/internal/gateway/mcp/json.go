@@ -4,19 +4,12 @@ import (
 	"bytes"
 	"encoding/json"
 	"iter"
-
-	"github.com/go-json-experiment/json/jsontext"
 )
 
-// These functions operate on JSON that isValid has accepted. Unlike a decoder, they expose duplicate keys and
-// copy nothing. Values have no surrounding white space.
+// These functions operate on JSON that json.Valid has accepted. Unlike a decoder, they expose duplicate keys
+// and copy nothing. Values have no surrounding white space.
 
 const space = " \t\r\n"
-
-// isValid is a faster equivalent of json.Valid.
-func isValid(b []byte) bool {
-	return jsontext.Value(b).IsValid(jsontext.AllowDuplicateNames(true), jsontext.AllowInvalidUTF8(true))
-}
 
 // members yields the keys of an object, with their quotes, and their values.
 func members(object []byte) iter.Seq2[[]byte, []byte] {

@@ -3,6 +3,7 @@ package mcp
 import (
 	"bufio"
 	"bytes"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -88,7 +89,7 @@ func filter(message []byte, allows func(string) bool) ([]byte, error) {
 	}
 
 	object := bytes.TrimSpace(message)
-	if !isValid(message) || object[0] != '{' {
+	if !json.Valid(message) || object[0] != '{' {
 		return nil, errUnreadable
 	}
 

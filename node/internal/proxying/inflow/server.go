@@ -9,15 +9,14 @@ import (
 	"golang.org/x/net/http2"
 
 	"github.com/iapmesh/iapmesh/node/internal/proxying/drain"
-	"github.com/iapmesh/iapmesh/node/internal/proxying/httpcompat"
 )
 
 // ServeTLS is like s.ServeTLS, but reads each HTTP/2 connection through a Conn. The server must have a
 // Handler, a TLSConfig and the BaseContext, ConnContext and ConnState hooks. The hooks always receive the
 // *tls.Conn, and the two context hooks run a second time for an HTTP/2 connection.
 //
-// Go 1.26 cannot serve HTTP/2 on a wrapped TLS connection. So after the handshake, s hands the connection to
-// a second server, which reads the decrypted bytes as unencrypted HTTP/2. Stopping s stops both servers.
+// s cannot wrap a connection after its handshake. So it hands the connection to a second server, which reads
+// the decrypted bytes as unencrypted HTTP/2. Stopping s stops both servers.
 func ServeTLS(s *http.Server, l net.Listener) error {
 	inner := newInnerServer(s)
 	s.RegisterOnShutdown(func() {
@@ -59,12 +58,13 @@ func newInnerServer(outer *http.Server) *http.Server {
 		WriteTimeout:                 outer.WriteTimeout,
 		IdleTimeout:                  outer.IdleTimeout,
 		MaxHeaderBytes:               outer.MaxHeaderBytes,
+		MaxHeaderValueCount:          outer.MaxHeaderValueCount,
+		DisableClientPriority:        outer.DisableClientPriority,
 		DisableGeneralOptionsHandler: outer.DisableGeneralOptionsHandler,
 		ErrorLog:                     outer.ErrorLog,
 		BaseContext:                  outer.BaseContext,
 	}
 	s.Protocols.SetUnencryptedHTTP2(true)
-	httpcompat.ConfigureServer(s)
 
 	s.ConnContext = func(ctx context.Context, conn net.Conn) context.Context {
 		c := conn.(*decryptedConn)
