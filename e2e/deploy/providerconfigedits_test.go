@@ -69,6 +69,17 @@ func (m editedMesh) admits() map[probe]bool {
 	return all
 }
 
+// openedBy returns the quoted names of m's routes that have a forbidden path which next admits.
+func (m editedMesh) openedBy(next editedMesh) (routes []string) {
+	after := next.admits()
+	for p, admitted := range m.admits() {
+		if name := m.routeOf(p.host); name != "" && !admitted && after[p] {
+			routes = append(routes, strconv.Quote(name))
+		}
+	}
+	return slices.Compact(slices.Sorted(slices.Values(routes)))
+}
+
 // documents returns the model's resources keyed by lowercase "kind/name", in a syntax that is valid as both
 // YAML and HCL.
 func (m editedMesh) documents() map[string]string {
@@ -159,7 +170,10 @@ func (e *configEditor) write(m editedMesh, more ...string) {
 	if split == len(more) { // an empty files argument may not delete anything
 		files = ""
 	}
-	e.tf.write(block("config", "main", `name = "main"`, files,
+
+	// Only the routes that really open are confirmed, so any other refusal fails the test.
+	provider := `provider "iapmesh" { allow_public = [` + strings.Join(e.current.openedBy(m), ", ") + `] }`
+	e.tf.write(provider, block("config", "main", `name = "main"`, files,
 		"documents = ["+strings.Join(more[:split], ",\n")+"]"))
 }
 
