@@ -105,6 +105,10 @@ func (m Mesh) ReadSignOut(p *Provider, query string) (*SignOut, error) {
 	if err != nil {
 		return nil, err
 	}
+	if values.Has("Signature") { // the library refuses a signed query if it has a verifier for XML
+		sp.SignatureVerifier = nil
+	}
+
 	request, err := sp.ValidateLogoutRequest(&http.Request{Method: http.MethodGet,
 		URL: &url.URL{RawQuery: query}})
 	if err != nil {
