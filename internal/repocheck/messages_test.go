@@ -33,6 +33,7 @@ var matchExceptions = []matchException{
 	// Messages from third-party code that offers no error type or code.
 	{"cluster/etcdstore/failover.go", "explanation", 1, "a connection error, which gRPC flattens to text"},
 	{"cmd/iapmesh/internal/cli/errors.go", "RefusesProfile", 1, "a TLS alert, which gRPC flattens to text"},
+	{"cmd/iapmesh/internal/cli/errors.go", "Remedy", 1, "an expired certificate, which gRPC flattens to text"},
 	{"cmd/iapmesh/internal/hostcmd/setupjoin.go", "explainDryRun", 1, "a TLS alert"},
 	{"cmd/iapmesh/internal/kubesecret/kubesecret.go", "do", 1, "Kubernetes status reasons"},
 	{"internal/profile/dial.go", "Error", 2, "gRPC's wrapping of dial errors"},

@@ -118,7 +118,12 @@ func TestLoginRequiresTrustedHostKeyOrHostCertificate(t *testing.T) {
 		if change != nil {
 			change(c)
 		}
-		must.Do(t, c.SignCert(rand.Reader, ca))
+
+		// SignCert refuses a certificate without principals, which ssh-keygen makes by default.
+		c.SignatureKey = ca.PublicKey()
+		unsigned := c.Marshal() // ends with the length of the missing signature
+		c.Signature = must.Get(ca.Sign(rand.Reader, unsigned[:len(unsigned)-4]))
+
 		signer, err := ssh.NewCertSigner(c, key)
 		must.Do(t, err)
 		return []ssh.Signer{key, signer}
