@@ -139,7 +139,6 @@ func (p *pool) joinSeeds(list *memberlist.Memberlist) (alone bool) {
 			missing = append(missing, seed)
 		}
 	}
-	//nolint:gosec // spreads load, keeps no secret
 	rand.Shuffle(len(missing), func(i, j int) { missing[i], missing[j] = missing[j], missing[i] })
 	if len(missing) > 0 {
 		_, _ = list.Join(missing[:min(3, len(missing))]) // memberlist logs any errors

@@ -275,9 +275,9 @@ func chartRefusesWrongValues(k *harness.KubeCluster) {
 		`podLabels.app\.kubernetes\.io/name=a`:                "finds its pods by",
 		"replicas=null":                                       "can be autoscaled",
 		"replicas=null,roles={proxy},podService.enabled=true": "can be autoscaled",
-		"dialOut=true":                      "set roles to [proxy]",
-		"config.audit.keep=90d":             "this release has none",
-		"config.audit.bucket.url=s3://logs": "this release has none",
+		"dialOut=true":                                        "set roles to [proxy]",
+		"config.audit.keep=90d":                               "this release has none",
+		"config.audit.bucket.url=s3://logs":                   "this release has none",
 	} {
 		k.Refuses("helm template mesh -f values.yaml --set '"+set+"' "+chart, why)
 	}

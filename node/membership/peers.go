@@ -65,7 +65,6 @@ func (m *Membership) askPeers(ctx context.Context) *state.MembershipStatus {
 // private nodes, which are less trusted.
 func choosePeers(s *keyring.Snapshot, own *keyring.Node) []*keyring.Node {
 	all := s.TrustedNodes()
-	//nolint:gosec // it only spreads the questions
 	rand.Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] })
 	var near, far []*keyring.Node
 	for _, n := range all {

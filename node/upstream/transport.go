@@ -128,7 +128,8 @@ func newTLS(c Config, host string, certificate Certificate) *tls.Config {
 		t.RootCAs = x509.NewCertPool()
 		t.RootCAs.AppendCertsFromPEM([]byte(c.CA)) // if c.CA has no certificates, no server is trusted
 		// Use custom verification, because crypto/tls cannot skip the host name check for specific certificates.
-		t.InsecureSkipVerify, t.VerifyConnection = true, verifyBy(t.RootCAs, t.ServerName, c.Verify == "ca")
+		t.InsecureSkipVerify = true //nolint:gosec // VerifyConnection replaces the check
+		t.VerifyConnection = verifyBy(t.RootCAs, t.ServerName, c.Verify == "ca")
 	}
 	if c.ClientCertificate != "" {
 		t.ClientSessionCache = nil // a resumed session would keep a certificate that has been replaced

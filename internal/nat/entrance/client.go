@@ -115,7 +115,7 @@ func (c *Client) connect(ctx context.Context) (net.Conn, error) {
 	}
 
 	ips = slices.Clone(ips)
-	rand.Shuffle(len(ips), func(i, j int) { ips[i], ips[j] = ips[j], ips[i] }) //nolint:gosec // no secret
+	rand.Shuffle(len(ips), func(i, j int) { ips[i], ips[j] = ips[j], ips[i] })
 	// Try IPv4 first, because many sites have no IPv6 route.
 	slices.SortStableFunc(ips, func(a, b string) int {
 		return min(strings.Count(a, ":"), 1) - min(strings.Count(b, ":"), 1)

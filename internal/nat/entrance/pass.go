@@ -223,7 +223,7 @@ func destinations(nodes *keyring.Snapshot, id string, site bool) []*keyring.Node
 			!slices.Contains(n.Features, feature.Entrance) ||
 			!site && !n.HasRole(keyring.RoleControl) && !n.HasRole(keyring.RoleAggregator)
 	})
-	rand.Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] }) //nolint:gosec // no secret
+	rand.Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] })
 	return all
 }
 

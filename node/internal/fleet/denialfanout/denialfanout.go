@@ -107,7 +107,6 @@ func gossips(n *keyring.Node) bool { return n.Addresses.Gossip != "" }
 // so that a second attempt does not run out of time at the same nodes.
 func interleave(nodes []*keyring.Node) []*keyring.Node {
 	nodes = slices.Clone(nodes)
-	//nolint:gosec // the order is no secret
 	rand.Shuffle(len(nodes), func(i, j int) { nodes[i], nodes[j] = nodes[j], nodes[i] })
 
 	rank, taken := map[string]int{}, map[string]int{}

@@ -184,7 +184,7 @@ func (v *verifier) client(conn net.Conn) *tls.Conn {
 	v.err = errUnverified
 
 	lenient := v.config.Clone()
-	lenient.InsecureSkipVerify, lenient.VerifyPeerCertificate = true, nil
+	lenient.InsecureSkipVerify, lenient.VerifyPeerCertificate = true, nil //nolint:gosec // verified below
 	lenient.VerifyConnection = func(state tls.ConnectionState) error {
 		v.err = v.verify(state)
 		return nil
