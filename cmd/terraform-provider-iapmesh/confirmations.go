@@ -90,8 +90,8 @@ func refuseUnconfirmed(missing finding.List) error {
 	for _, name := range meshdiag.Route.Names(confirm.Values(missing)) {
 		names = append(names, strconv.Quote(name))
 	}
-	return fmt.Errorf("%w\n\nTo keep a path protected, first add a deny rule for it to the public route. To make "+
-		"it public on purpose, add this to the provider block for one apply:\n\n  %s = [%s]",
+	return fmt.Errorf("%w\n\nTo keep a path protected, first add a deny rule for it to the public route. To "+
+		"make it public on purpose, add this to the provider block for one apply:\n\n  %s = [%s]",
 		confirm.Refusal(fault.Invalid, missing, maxListed), allowPublicArgument, strings.Join(names, ", "))
 }
 

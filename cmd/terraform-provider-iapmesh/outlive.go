@@ -105,7 +105,8 @@ func (m *mesh) deleteAfterRoutes(ctx context.Context, ref resource.Ref, owner st
 
 func warnOfOutliving(ref resource.Ref, routes []string, diags *diag.Diagnostics) {
 	diags.AddWarning(ref.String()+" stays in the mesh until its public route is deleted",
-		fmt.Sprintf("Without it, a protected path of Route/%s would be public. This apply deletes it together with "+
-			"that route. If the route remains, as with -target, so does %s, in no Terraform state. Then import it, "+
-			"or run: iapmesh delete %s %s", phrase.Some(routes, maxListed), ref, strings.ToLower(ref.Kind), ref.Name))
+		fmt.Sprintf("Without it, a protected path of Route/%s would be public. This apply deletes it together "+
+			"with that route. If the route remains, as with -target, so does %s, in no Terraform state. "+
+			"Then import it, or run: iapmesh delete %s %s",
+			phrase.Some(routes, maxListed), ref, strings.ToLower(ref.Kind), ref.Name))
 }
