@@ -149,13 +149,16 @@ RACED = $(filter-out ./internal/repocheck,$(filter $(PACKAGES),$(call DIRS_WITH,
 # Do not instrument the RSA and TLS handshake arithmetic. It shares no state between goroutines, and runs several times
 # slower under the race detector.
 UNWATCHED = $(foreach p,bigmod edwards25519/... mlkem nistec/...,-gcflags='crypto/internal/fips140/$(p)=-race=false')
+# Uninstrumented code would call the size-specialized allocators, which do not tell the race detector that memory is
+# new. The detector would then report races with the previous owner of the memory.
+RACE_EXPERIMENTS := nosizespecializedmalloc
 # By default, the race detector remaps its shadow memory for every large allocation, which causes costly page faults.
 RACE_OPTIONS := atexit_sleep_ms=0 clear_shadow_mmap_threshold=67108864
 
 .PHONY: race
 race: $(TOOLS)/.test ## short and long tests of concurrent code under the race detector; needs a C compiler
-	@CGO_ENABLED=1 GORACE="$(RACE_OPTIONS) $$GORACE" $(GO_TEST) -race $(UNWATCHED) -timeout 45m \
-		-p $(AT_ONCE) -parallel $(call PARALLEL,2) $(ARGS) -- $(call SLOWEST_FIRST,$(RACED))
+	@CGO_ENABLED=1 GOEXPERIMENT=$(RACE_EXPERIMENTS) GORACE="$(RACE_OPTIONS) $$GORACE" $(GO_TEST) -race $(UNWATCHED) \
+		-timeout 45m -p $(AT_ONCE) -parallel $(call PARALLEL,2) $(ARGS) -- $(call SLOWEST_FIRST,$(RACED))
 
 .PHONY: released
 released: ## build and cache the latest release in RELEASES, in the user's cache or IAPMESH_RELEASE_CACHE; needs the release's commit
