@@ -36,3 +36,20 @@ func (c Condition) Responding() bool { return c != Inactive && c != Silent }
 func Answers(n *iapmeshv1.NodeStatus) bool {
 	return ConditionOf(n.Node.GetState() == iapmeshv1.NodeState_NODE_STATE_ACTIVE, n).Responding()
 }
+
+// IsMember reports whether a node has neither left the mesh nor been revoked.
+func IsMember(n *iapmeshv1.NodeStatus) bool {
+	state := n.Node.GetState()
+	return state != iapmeshv1.NodeState_NODE_STATE_LEFT && state != iapmeshv1.NodeState_NODE_STATE_REVOKED
+}
+
+// IsUp reports whether a node in the leader's status is responding, has not announced a shutdown, and can be
+// reached by the leader.
+func IsUp(n *iapmeshv1.NodeStatus) bool {
+	return Answers(n) && !hasJustStopped(n) && (n.Leader || !n.Unreached)
+}
+
+// hasJustStopped reports whether a node has shut down, and is not yet considered silent.
+func hasJustStopped(n *iapmeshv1.NodeStatus) bool {
+	return n.Live && !n.Leader && n.Node.AuditLogEnd.GetClosed()
+}
