@@ -83,6 +83,7 @@ func newFullTree(c *cli.Context) *cobra.Command {
 			hostcmd.NewRunCommand(c), hostcmd.NewCheckCommand(c), hostcmd.NewLeaveCommand(c),
 			hostcmd.NewRecoverCommand(c), hostcmd.NewAdminRecoverCommand(c), hostcmd.NewRotateSealCommand(c),
 			hostcmd.NewMigrateStoreCommand(c), hostcmd.NewDevCommand(c),
+			admincmd.NewCheckNodesCommand(c), // after "check", under which it is mounted
 
 			usercmd.NewAdminSessionCommands(c), newManualCommand(c),
 		},
@@ -116,8 +117,8 @@ func helpSections() []cli.Section {
 			"revoke key",
 		}},
 		{Title: "Manage nodes", Commands: []string{
-			"quarantine node", "rebind node", "revoke node", "grant role", "transfer leader", "enable feature",
-			"migrate store",
+			"check nodes", "quarantine node", "rebind node", "revoke node", "grant role", "transfer leader",
+			"enable feature", "migrate store",
 		}},
 		{Title: "Manage internal keys", Commands: []string{
 			"rotate ca", "rotate ssh-ca", "rotate gossip-key", "rotate group", "rotate seal", "rotate session-keys",

@@ -106,7 +106,8 @@ func (iapmesh) Resources(context.Context) []func() resource.Resource {
 
 // DataSources implements provider.Provider.
 func (iapmesh) DataSources(context.Context) []func() datasource.DataSource {
-	return []func() datasource.DataSource{newStatusData, newNodesData, newJWKSData, newSSHCAData}
+	return []func() datasource.DataSource{newStatusData, newNodesData, newDisruptionData, newJWKSData,
+		newSSHCAData}
 }
 
 // EphemeralResources implements provider.ProviderWithEphemeralResources.
