@@ -35,7 +35,7 @@ rollout() {
 
 	jq -rs -L "$scripts" --slurpfile spec "$work/spec" --slurpfile applied applied.json 'include "mesh";
 		(add // {}) as $facts | $applied[0] as $mesh | [$mesh.nodes[] | select($facts[.name])] as $nodes
-		| {spec: $spec[0], accepted_losses: [], profile_path: "profile", profile: {mesh: "m", trust_domain: $mesh.trust_domain},
+		| {spec: $spec[0], profile_path: "profile", profile: {mesh: "m", trust_domain: $mesh.trust_domain},
 			machines: (($spec[0].nodes | map_values({owner: ""})) + ($nodes | map({(.name): ($facts[.name]
 				+ {owner, runs: true, ready: true, node: {name, region, roles, node_id: .name, mesh_id: "m"}})}) | add)),
 			status: {nodes: $nodes | map({live: true, node: {id: .name, name, region, state: "NODE_STATE_ACTIVE",
@@ -51,5 +51,6 @@ save_host_key) mkdir -p "${KEY_FILE%/*}" && echo "ssh-ed25519 ${KEY_FILE##*/}" >
 rollout) rollout ;;
 retire) [ "${NEEDED:-}" != "$names" ] || exit 1; [ ! -d "machines/$names" ] || echo "retire $names" >>steps ;;
 remove) rm -r "machines/$names" && echo "remove $names" >>steps ;;
+confirm_destroy) [ -n "${IAPMESH_DESTROY:-}" ] ;;
 destroy) echo destroy >>steps ;;
 esac

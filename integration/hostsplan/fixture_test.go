@@ -15,6 +15,7 @@ import (
 	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
+	"github.com/iapmesh/iapmesh/internal/feature"
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node/identity"
 	"github.com/iapmesh/iapmesh/node/resource"
@@ -32,14 +33,13 @@ var hostsAdded = time.Date(2026, 1, 2, 3, 4, 5, 0, time.UTC)
 
 // planInput is the input of the plan function in mesh.jq.
 type planInput struct {
-	Spec           spec                `json:"spec"`
-	Machines       map[string]*machine `json:"machines"`
-	Status         status              `json:"status"`
-	Routes         []*resource.Route   `json:"routes"`
-	Profile        *profile            `json:"profile"`
-	ProfilePath    string              `json:"profile_path"`
-	AcceptedLosses []string            `json:"accepted_losses"`
-	WrongHostKey   bool                `json:"wrong_host_key"`
+	Spec         spec                `json:"spec"`
+	Machines     map[string]*machine `json:"machines"`
+	Status       status              `json:"status"`
+	Routes       []*resource.Route   `json:"routes"`
+	Profile      *profile            `json:"profile"`
+	ProfilePath  string              `json:"profile_path"`
+	WrongHostKey bool                `json:"wrong_host_key"`
 }
 
 // spec mirrors local.rollout in main.tf.
@@ -96,13 +96,13 @@ func (s status) MarshalJSON() ([]byte, error) {
 // such as "a control proxy".
 func newPlanInput(hosts ...string) *planInput {
 	w := &planInput{
-		Spec:           spec{TrustDomain: trustDomain, Nodes: map[string]*host{}},
-		Machines:       map[string]*machine{},
-		Status:         status{&iapmeshv1.Status{MeshId: meshID, Engine: &iapmeshv1.EngineStatus{Name: "raft"}}},
-		Profile:        &profile{Mesh: meshID, TrustDomain: trustDomain},
-		ProfilePath:    "prod.json",
-		AcceptedLosses: []string{},
+		Spec:        spec{TrustDomain: trustDomain, Nodes: map[string]*host{}},
+		Machines:    map[string]*machine{},
+		Status:      status{&iapmeshv1.Status{MeshId: meshID, Engine: &iapmeshv1.EngineStatus{Name: "raft"}}},
+		Profile:     &profile{Mesh: meshID, TrustDomain: trustDomain},
+		ProfilePath: "prod.json",
 	}
+	w.Status.Compatibility = &iapmeshv1.Compatibility{FeaturesInUse: []string{feature.AuditStore}}
 
 	for _, description := range hosts {
 		h := w.addHost(description)
@@ -140,7 +140,9 @@ func (w *planInput) addMember(description string) *iapmeshv1.NodeStatus {
 		node.Roles = append(node.Roles, iapmeshv1.Role(iapmeshv1.Role_value["ROLE_"+strings.ToUpper(role)]))
 	}
 
-	member := &iapmeshv1.NodeStatus{Node: node, Live: true, Voter: slices.Contains(roles, "control")}
+	member := &iapmeshv1.NodeStatus{Node: node, Live: true, Voter: slices.Contains(roles, "control"),
+		Report: &iapmeshv1.NodeReport{Roles: node.Roles, StartedAt: timestamppb.New(hostsAdded),
+			Clock: timestamppb.New(hostsAdded.Add(time.Hour))}}
 	w.Status.Nodes = append(w.Status.Nodes, member)
 	return member
 }

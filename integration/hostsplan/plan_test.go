@@ -195,79 +195,23 @@ func TestPlanRefusesMachinesAndProfilesOfOtherDeployments(t *testing.T) {
 	})
 }
 
-func TestPlanRefusesToLoseLastControlNodeOrAuditLog(t *testing.T) {
+func TestPlanKeepsAuditLogAndAddsControlNodesBeforeRejoins(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
-	const (
-		onlyControl = "mesh: Nothing was changed: a is the only control node,"
-		onlyLog     = "mesh: Nothing was changed: the audit log would be lost with a: no other aggregator runs."
-	)
-	small := []string{"a control", "p proxy"}
-	twoLogs := []string{"a aggregator", "b aggregator", "c control"}
-	dropAggregator := func(w *planInput) { w.Spec.Nodes["a"].Roles = []string{"proxy"} }
 
 	checkPlans(t, map[string]planCase{
-		"the only control node moves": {
-			hosts: small, change: func(w *planInput) { w.move("a") }, refusals: []string{onlyControl},
-		},
-		"the only control node was rebuilt": {
-			hosts: small, change: func(w *planInput) { w.rebuild("a") }, refusals: []string{onlyControl},
-		},
-		"a control node that has left does not count": {
-			hosts:    small,
-			change:   func(w *planInput) { w.move("a"); w.addMember("old control"); w.setState("old", left, 0) },
-			refusals: []string{onlyControl},
-		},
-		"a new proxy does not count": {
-			hosts:    small,
-			change:   func(w *planInput) { w.move("a"); w.addHost("q proxy") },
-			refusals: []string{onlyControl},
-		},
 		"a new control node joins first": {
-			hosts:  small,
+			hosts:  []string{"a control", "p proxy"},
 			change: func(w *planInput) { w.move("a"); w.addHost("b control") },
 			steps:  []string{"in_turn join_mesh b", "in_turn rejoin a"},
 		},
-		"another module has a control node": {
-			hosts:  small,
-			change: func(w *planInput) { w.move("a"); w.addMember("guest control") },
-			steps:  []string{"in_turn rejoin a"},
-		},
-		"a proxy moves beside the only control node": {
-			hosts: small, change: func(w *planInput) { w.move("p") }, steps: []string{"in_turn rejoin p"},
-		},
-
-		"the only aggregator loses its role": {change: dropAggregator, refusals: []string{onlyLog}},
-		"the only aggregator was rebuilt": {
-			change: func(w *planInput) { w.rebuild("a") }, refusals: []string{onlyLog},
-		},
-		"the only aggregator moves with its log": {
+		"an aggregator moves with its log": {
 			change: func(w *planInput) { w.move("a") },
 			steps:  []string{"in_turn keep_log a", "in_turn rejoin a"},
 		},
 		"a log in a bucket cannot move": {
-			change:   func(w *planInput) { w.move("a"); w.Machines["a"].HasBucket = true },
-			refusals: []string{onlyLog},
-		},
-		"a new aggregator has no records yet": {
-			change:   func(w *planInput) { dropAggregator(w); w.addHost("d aggregator") },
-			refusals: []string{onlyLog},
-		},
-		"another aggregator runs": {hosts: twoLogs, change: dropAggregator, steps: []string{"in_turn rejoin a"}},
-		"the other aggregator is down": {
-			hosts: twoLogs, change: func(w *planInput) { dropAggregator(w); w.markDown("b") }, refusals: []string{onlyLog},
-		},
-		"both aggregators go, and one loss is accepted": {
-			hosts:    twoLogs,
-			change:   func(w *planInput) { w.rebuild("a", "b"); w.AcceptedLosses = []string{"b"} },
-			refusals: []string{onlyLog},
-		},
-		"the loss is accepted": {
-			change: func(w *planInput) { dropAggregator(w); w.AcceptedLosses = []string{"a"} },
+			change: func(w *planInput) { w.move("a"); w.Machines["a"].HasBucket = true },
 			steps:  []string{"in_turn rejoin a"},
-		},
-		"both losses at once": {
-			hosts: []string{"a control aggregator"}, change: dropAggregator, refusals: []string{onlyControl, onlyLog},
 		},
 	}, routineSteps...)
 }

@@ -6,6 +6,8 @@ import (
 	"path/filepath"
 	"testing"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/internal/testkit/tier"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -20,7 +22,10 @@ func (r *rollout) retire(name, wantError string, env ...string) []string {
 	stopped := *r.input
 	stopped.Machines = maps.Clone(r.input.Machines)
 	delete(stopped.Machines, name)
-	stopped.markDown(name)
+	stopped.Status = status{proto.CloneOf(r.input.Status.Status)}
+	if stopped.Status.Status != nil {
+		stopped.markDown(name)
+	}
 	r.after(name, "stop", &stopped)
 
 	one := rollout{t: r.t, dir: r.dir, input: &alone, command: "retire"}
@@ -52,19 +57,39 @@ func TestRetireStopsNodeUnlessMeshNeedsIt(t *testing.T) {
 			want: []string{"iapmesh control transfer", "b stop"}},
 		"the only proxy": {host: "p", change: func(*planInput) {}, want: []string{"p stop"}},
 		"another control node is down": {host: "b", change: func(w *planInput) { w.markDown("c") },
-			fails: "its machine is not replaced. The mesh needs it for its quorum"},
+			fails: "its machine is not replaced. The mesh needs b for its quorum"},
 		"the other proxy is down": {host: "p", change: func(w *planInput) { w.addMember("q proxy").Live = false },
-			fails: "It is the last proxy for users while these proxies are down: q"},
+			fails: "no proxy without p, because these proxies are down: q"},
 		"only a site's proxy is down": {host: "p", want: []string{"p stop"}, change: func(w *planInput) {
 			site := w.addMember("q proxy")
-			site.Live, site.Node.Private = false, true
+			site.Live, site.Node.Private, site.Node.Region = false, true, "plant"
 		}},
 		"the other voters cannot reach each other": {host: "b", change: cutLinkBetween("a", "c"),
-			fails: "while these control nodes are unreachable: a, c"},
-		"a voter at a cut link":  {host: "a", change: cutLinkBetween("a", "c"), want: []string{"a stop"}},
+			fails: "while a and c cannot reach each other"},
+		"a voter at a cut link":  {host: "c", change: cutLinkBetween("a", "c"), want: []string{"c stop"}},
 		"a proxy and a cut link": {host: "p", change: cutLinkBetween("a", "c"), want: []string{"p stop"}},
 		"the user insists": {host: "b", change: func(w *planInput) { w.markDown("c") },
 			env: []string{"IAPMESH_FORGET=b"}},
+
+		"the only aggregator": {host: "a", change: func(*planInput) {}, fails: "set IAPMESH_ACCEPT_LOSS=a"},
+		"its loss is accepted": {host: "a", change: func(*planInput) {}, env: []string{"IAPMESH_ACCEPT_LOSS=a"},
+			want: []string{"a stop"}},
+		"an accepted loss does not cover the quorum": {host: "a", change: func(w *planInput) { w.markDown("c") },
+			env: []string{"IAPMESH_ACCEPT_LOSS=a"}, fails: "needs a for its quorum"},
+		"another aggregator runs": {host: "a", change: func(w *planInput) { w.addMember("l aggregator") },
+			want: []string{"a stop"}},
+		"the other aggregator is down": {host: "a", fails: "these aggregators are down: l",
+			change: func(w *planInput) { w.addMember("l aggregator").Live = false }},
+		"the only aggregator is stopped": {host: "a", fails: "only copy of audit records",
+			change: func(w *planInput) { w.stop("a"); w.markDown("a") }},
+		"the only aggregator is switched off": {host: "a", fails: "only copy of audit records",
+			change: func(w *planInput) { delete(w.Machines, "a"); w.markDown("a") }},
+
+		"the whole mesh is stopped": {host: "b", change: func(w *planInput) { w.stop("b"); w.Status = status{} }},
+		"the whole mesh is stopped, with its aggregator": {host: "a", fails: "no control node answers",
+			change: func(w *planInput) { w.stop("a"); w.Status = status{} }},
+		"neither the machine nor the mesh answers": {host: "b", fails: "no control node answers",
+			change: func(w *planInput) { delete(w.Machines, "b"); w.Status = status{} }},
 
 		"the node has been removed": {host: "b", change: func(w *planInput) { w.rebuild("b") }},
 		"the machine is gone": {host: "b", change: func(w *planInput) {
@@ -72,7 +97,7 @@ func TestRetireStopsNodeUnlessMeshNeedsIt(t *testing.T) {
 			w.markDown("b")
 		}},
 		"only SSH is down": {host: "b", change: func(w *planInput) { delete(w.Machines, "b") },
-			fails: "its node still runs. Repair SSH"},
+			fails: "Its node still runs. Repair SSH"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -103,15 +128,67 @@ func TestRetireFailsWithoutAdminProfile(t *testing.T) {
 	r := newRollout(t, defaultMesh())
 	must.Do(t, os.Remove(filepath.Join(r.dir, "prod.json")))
 
-	wantCalls(t, r.retire("b", "there is no profile"))
+	wantCalls(t, r.retire("b", "There is no profile"))
 }
 
-// Switching all hosts from machine_id to host_key retires them all, although their machines stay.
-func TestRetireLeavesSecondVoterRunningToKeepQuorum(t *testing.T) {
+func TestRetireKeepsSecondMachineIfQuorumNeedsIt(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 	r := newRollout(t, defaultMesh())
 
-	r.retire("a", "")
-	wantCalls(t, r.retire("b", ""), "a stop")
+	r.retire("b", "")
+	wantCalls(t, r.retire("c", "needs c for its quorum while these control nodes are down: b"), "b stop")
+}
+
+func TestRetireWithoutLeaderReplacesOnlyNodeThatIsDown(t *testing.T) {
+	t.Parallel()
+	tier.LongWithoutRace(t)
+	w := newPlanInput("a control aggregator", "b control aggregator", "c control aggregator")
+	w.stop("b", "c")
+	w.markDown("b", "c")
+	w.Status.WithoutLeader = true
+	followerStatus := must.Get(w.Status.MarshalJSON())
+	w.Status = status{}
+	r := newRollout(t, w)
+	r.write("follower-status", followerStatus)
+
+	wantCalls(t, r.retire("a", "only a node that is down may be replaced"))
+	wantCalls(t, r.retire("b", ""))
+}
+
+func TestRetireRestartsNodeThatCouldNotUploadItsLastRecords(t *testing.T) {
+	t.Parallel()
+	tier.LongWithoutRace(t)
+	w := defaultMesh()
+	w.Spec.Nodes = map[string]*host{"p": w.Spec.Nodes["p"]}
+	r := newRollout(t, w)
+	r.command = "retire"
+
+	stopped := defaultMesh()
+	stopped.markDown("p")
+	stopped.member("p").Node.AuditLogEnd = &iapmeshv1.AuditLogEnd{Size: 9, Stored: 7, Closed: true}
+	r.after("p", "stop", stopped)
+
+	wantCalls(t, r.run("records that no aggregator has received", "TMPDIR="+r.dir), "p stop", "p start")
+}
+
+// The status cannot show whether an aggregator that has long been down has the only copy of a record.
+func TestRetireLetsLeaderCompareCopiesOfLostAggregator(t *testing.T) {
+	t.Parallel()
+	tier.LongWithoutRace(t)
+	lost := func() *rollout {
+		w := defaultMesh()
+		delete(w.Machines, "a")
+		w.markDown("a")
+		w.addMember("l aggregator").Report.UncopiedAggregators = []*iapmeshv1.UncopiedAggregator{{NodeId: "n-a"}}
+		r := newRollout(t, w)
+
+		deleted := defaultMesh()
+		deleted.setState("a", left, 0)
+		r.write("after/delete/status", must.Get(deleted.Status.MarshalJSON()))
+		return r
+	}
+
+	wantCalls(t, lost().retire("a", ""), "iapmesh delete node")
+	wantCalls(t, lost().retire("a", "IAPMESH_ACCEPT_LOSS=a", "REFUSED=delete node"))
 }

@@ -88,6 +88,7 @@ func (r *rollout) run(wantError string, env ...string) []string {
 	cmd := exec.CommandContext(r.t.Context(), "bash", filepath.Join(copyScripts(r.t), "mesh.sh"), r.command)
 	cmd.Dir = r.dir
 	cmd.Env = append(env, "WORLD="+r.dir, "SPEC_0="+base64.StdEncoding.EncodeToString(packed.Bytes()),
+		"TEST_PROGRAM="+must.Get(os.Executable()),
 		"PATH="+must.Get(filepath.Abs("testdata/bin"))+":"+os.Getenv("PATH"))
 	out, err := cmd.CombinedOutput()
 	if (err != nil) != (wantError != "") || !strings.Contains(string(out), wantError) {
@@ -154,7 +155,7 @@ func TestRolloutChecksLiveQuorumBeforeStoppingVoter(t *testing.T) {
 			w.markDown("c")
 			r.after("a", "await_ready", w)
 
-			wantCalls(t, r.run("needs it for its quorum while these control nodes are down: c"), tc.want...)
+			wantCalls(t, r.run("needs b for its quorum while these control nodes are down: c"), tc.want...)
 		})
 	}
 }
@@ -164,7 +165,6 @@ func TestRolloutChangesNothingIfPlanIsRefused(t *testing.T) {
 	tier.LongWithoutRace(t)
 
 	for want, change := range map[string]func(*planInput){
-		"the audit log would be lost with a":   func(w *planInput) { w.rebuild("a") },
 		"p: in the mesh, this node is revoked": func(w *planInput) { w.setState("p", revoked, 0) },
 		"p: p.test already has the node other": func(w *planInput) { w.Machines["p"].Node.Name = "other" },
 		"No mesh was created. Correct the cause, and apply again. Left out: a c\na: SSH to a.test": func(w *planInput) {
@@ -182,6 +182,48 @@ func TestRolloutChangesNothingIfPlanIsRefused(t *testing.T) {
 			wantCalls(t, newRollout(t, w).run(want))
 		})
 	}
+}
+
+func TestRolloutKeepsLastControlNodeAndOnlyCopyOfAuditLog(t *testing.T) {
+	t.Parallel()
+	tier.LongWithoutRace(t)
+	dropAggregator := func(w *planInput) { w.Spec.Nodes["a"].Roles = []string{"proxy"} }
+
+	for name, tc := range map[string]struct {
+		hosts  []string
+		change func(*planInput)
+		fails  string
+	}{
+		"the only control node moves": {[]string{"a control", "p proxy"},
+			func(w *planInput) { w.move("a") }, "it is the last control node"},
+		"a control node that has left does not count": {[]string{"a control", "p proxy"},
+			func(w *planInput) { w.move("a"); w.addMember("old control"); w.setState("old", left, 0) },
+			"it is the last control node"},
+		"the only aggregator loses its role": {[]string{"a aggregator", "c control"},
+			dropAggregator, "no other aggregator stays"},
+		"a log in a bucket cannot move": {[]string{"a aggregator", "c control"},
+			func(w *planInput) { w.move("a"); w.Machines["a"].HasBucket = true }, "no other aggregator stays"},
+		"the other aggregator is down": {[]string{"a aggregator", "c control"},
+			func(w *planInput) { dropAggregator(w); w.addMember("b aggregator").Live = false },
+			"these aggregators are down: b"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			w := newPlanInput(tc.hosts...)
+			tc.change(w)
+
+			wantCalls(t, newRollout(t, w).run(tc.fails))
+		})
+	}
+}
+
+func TestRolloutRefusesOlderCLI(t *testing.T) {
+	t.Parallel()
+	tier.LongWithoutRace(t)
+	w := defaultMesh()
+	w.reconfigure("a")
+
+	wantCalls(t, newRollout(t, w).run("Install the new CLI", "CHECK_FLAGS=--config"))
 }
 
 func TestRolloutProceedsWhenAuditLogLossIsAccepted(t *testing.T) {
@@ -277,5 +319,26 @@ func TestDestroyRevokesForeignNodesAndUninstallsControlNodesLast(t *testing.T) {
 	r := newRollout(t, w)
 	r.command = "destroy"
 
-	wantCalls(t, r.run(""), "iapmesh node revoke", "p uninstall", "a uninstall")
+	wantCalls(t, r.run("", "IAPMESH_DESTROY="+trustDomain), "iapmesh node revoke", "p uninstall", "a uninstall")
+}
+
+func TestDestroyErasesNothingUnlessEnvironmentNamesMesh(t *testing.T) {
+	t.Parallel()
+	tier.LongWithoutRace(t)
+
+	for _, command := range []string{"confirm_destroy", "destroy"} {
+		for module, domain := range map[string]string{"creates the mesh": trustDomain, "joins the mesh": ""} {
+			t.Run(command+" "+module, func(t *testing.T) {
+				t.Parallel()
+				w := defaultMesh()
+				w.Spec.TrustDomain = domain
+				r := newRollout(t, w)
+				r.command = command
+
+				wantCalls(t, r.run("with IAPMESH_DESTROY="+trustDomain))
+				wantCalls(t, r.run("No node was changed", "IAPMESH_DESTROY=other.example.com"))
+				r.run("", "IAPMESH_DESTROY="+trustDomain)
+			})
+		}
+	}
 }

@@ -203,7 +203,7 @@ func TestRolloutStopsNoNodeIfAnyHostFailsRejoinPrecheck(t *testing.T) {
 func TestRolloutRefusesToStopLastLiveProxyOfSite(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
-	const lastProxy = "It is the last proxy of site plant while these proxies are down: s2"
+	const lastProxy = "Region plant would have no proxy without s1, because these proxies are down: s2"
 
 	for name, tc := range map[string]struct {
 		change    func(*planInput)
@@ -212,8 +212,13 @@ func TestRolloutRefusesToStopLastLiveProxyOfSite(t *testing.T) {
 	}{
 		"rejoin":  {func(w *planInput) { w.editSite(setRoutes("lab-*")) }, lastProxy, prepareRejoinCalls("s1")},
 		"restart": {func(w *planInput) { w.reconfigure("s1") }, lastProxy, []string{"s1 renew_files"}},
-		"the site's only host": {func(w *planInput) { w.reconfigure("s1"); delete(w.Spec.Nodes, "s2") }, "",
-			[]string{"s1 update", "s1 await_ready"}},
+		"another module's proxy is down": {func(w *planInput) { w.reconfigure("s1"); delete(w.Spec.Nodes, "s2") },
+			lastProxy, []string{"s1 renew_files"}},
+		"the site's only host": {func(w *planInput) {
+			w.reconfigure("s1")
+			w.setState("s2", left, 0)
+			delete(w.Spec.Nodes, "s2")
+		}, "", []string{"s1 update", "s1 await_ready"}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

@@ -28,3 +28,8 @@ output "entrance_targets" {
   value       = { for name, host in local.hosts : name => local.advertise[name].proxy if contains(host.roles, "proxy") && length(local.placed[name]) == 0 }
   depends_on  = [terraform_data.rollout]
 }
+
+output "replaced_hosts" {
+  description = "Names of the hosts whose machine_id the current plan changes, for erase in the provider's iapmesh_disruption."
+  value       = local.replaced
+}

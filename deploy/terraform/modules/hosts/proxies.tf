@@ -1,8 +1,7 @@
-# Warns about edits that cause an outage, or that the rollout will refuse. A site is a region with proxies that have
-# dial_out or private_routes.
+# Detects edits that leave users or a site without a proxy. A site is a region with proxies that have dial_out or
+# private_routes.
 #
-# The warnings compare the plan with the facts of checks.tf, so only the plan that makes an edit shows them. The keys of
-# the facts must not depend on regions or addresses, which may be unknown during the plan.
+# checks.tf explains the facts. Their keys must not depend on regions or addresses, which may be unknown during the plan.
 
 locals {
   proxies      = { for name, host in local.hosts : name => host if contains(host.roles, "proxy") }
@@ -12,11 +11,10 @@ locals {
   is_private   = { for name, host in local.proxies : name => host.private_routes != null && host.private_routes != "" }
   public_hosts = [for name in keys(local.proxies) : name if length(local.placed[name]) == 0]
 
-  warning_facts = merge(
+  proxy_facts = merge(
     {
       # States from 0.7 and earlier have none of these facts.
       "recorded for warnings" = true
-      "trust domain"          = var.trust_domain
       "proxies"               = { for name, host in local.proxies : name => [host.region, local.owners[name]] }
       "private proxies"       = [for name, private in local.is_private : name if private]
       "has a public proxy"    = length(local.public_hosts) > 0
@@ -44,9 +42,10 @@ locals {
   is_new = { for name, since in terraform_data.trusted_since : name => since.input == plantimestamp() }
 
   # A site is kept if one of its hosts stays. A site is lost if there were more sites than are kept.
-  kept_sites = length(distinct([for name in local.may_be_site : local.hosts[name].region
+  kept_site_hosts = [for name in local.may_be_site : name
     if(local.as_before["site ${name}: member"] && !contains(local.replaced, name) ? length(local.placed[name]) > 0 : false)
-  ]))
+  ]
+  kept_sites = length(distinct([for name in local.kept_site_hosts : local.hosts[name].region]))
   loses_site = !local.recorded || local.keeps_proxies ? false : (
     local.as_before["more than ${local.kept_sites} sites"] == (length(local.sites) > local.kept_sites)
   )
@@ -70,46 +69,20 @@ locals {
     local.as_before["has a public proxy"] == (length(local.public_hosts) > 0)
   )
 
-  changes_trust_domain = local.as_before["trust domain"] ? false : (
-    length(distinct(compact([terraform_data.trust_domain.input, var.trust_domain]))) > 1
-  )
+  proxy_losses = [
+    {
+      applies = local.loses_site && !var.skip_plan_checks
+      name    = length(local.kept_site_hosts) == 0 ? "all sites" : "sites without ${join(", ", local.kept_site_hosts)}"
+      text    = "A site keeps none of its proxies, because its hosts are all removed, renamed, replaced or moved to another region. Its routes would fail until a proxy joins its region again. Keep one of its hosts unchanged until the next apply. If you are closing the site, first move or delete its routes, and then confirm. If another module has proxies at the site, set skip_plan_checks."
+    },
+    {
+      applies = local.loses_public_proxies && !var.skip_plan_checks
+      name    = "all public proxies"
+      text    = "This module keeps none of the proxies that users connect to, so users would lose all access. A renamed or replaced host counts as another machine, and removals happen first. Add the new hosts in one apply, and remove the old ones in the next. If another module has such proxies, set skip_plan_checks."
+    },
+  ]
 
-  # A new host key may mean a new machine or only a key rotation, so it cannot stop the plan.
-  rekeyed = { for role, names in local.with_role : role => [for name in names : name
-    if(contains(local.had_machine_id, name) ? contains(local.replaced, name) : !local.as_before["${role} ${name}: host key"])
-  ] }
-  rekeyed_controls = setintersection(local.old_controls, local.rekeyed.control)
-  may_lose_quorum  = !local.unchecked && !local.replaces_quorum && length(local.rekeyed_controls) >= local.half_of_voters
-  may_lose_log = !local.unchecked && !local.may_lose_quorum && length(local.keep_role.aggregator) > 0 && (
-    length(setsubtract(local.keep_role.aggregator, local.rekeyed.aggregator)) == 0
-  )
-
-  warnings = !local.as_before["applied"] ? [] : compact([
-    local.may_lose_quorum ? "Half or more of the control nodes get a new host key: ${join(", ", local.rekeyed_controls)}. If you only rotated the keys, continue. If this plan replaces their machines, do not apply it: the mesh would lose its quorum, and could lose its data. Replace one machine in each apply." : "",
-    local.may_lose_log ? "Every aggregator gets a new host key: ${join(", ", local.keep_role.aggregator)}. If you only rotated the keys, continue. If this plan replaces their machines, the audit log on their disks is lost, so first add another aggregator in a separate apply." : "",
-    local.loses_site ? "A site keeps none of its proxies, because its hosts are all removed, renamed, replaced or moved to another region. Its routes fail until a proxy joins its region again. To avoid the outage, keep one of its hosts unchanged until the next apply. If you are closing the site or renaming its region, change its routes too." : "",
-    length(local.stopping_only_proxies) > 0 ? "These hosts must restart or rejoin, and each is the only proxy of its site in this module: ${join(", ", local.stopping_only_proxies)}. The site's routes fail until the proxy is back. To avoid the outage, add a second host to the site." : "",
-    local.changes_privacy ? "A host gains or loses private_routes but keeps its region, so apply will refuse the change. A private region stays private, and cannot have ordinary nodes. Give the site's hosts a new region in the same edit, and change its routes to match." : "",
-    local.loses_public_proxies ? "This module keeps none of the proxies that users connect to. A renamed or replaced host counts as another machine, and removals happen first. Unless other proxies serve the users, add the new hosts in one apply, and remove the old ones in the next." : "",
-    local.changes_trust_domain ? "A mesh cannot change its trust domain, so apply will refuse the change. Keep trust_domain, or create a second mesh with other hosts and another profile." : "",
-  ])
-}
-
-# Records the trust domain with which the module created the mesh.
-resource "terraform_data" "trust_domain" {
-  input = var.trust_domain
-
-  lifecycle {
-    ignore_changes = [input]
-  }
-
-  depends_on = [terraform_data.rollout]
-}
-
-# One assertion carries all warnings, because Terraform prints only the first of several failed assertions.
-check "edits" {
-  assert {
-    condition     = length(local.warnings) == 0
-    error_message = join("\n\n", local.warnings)
-  }
+  notes = length(local.stopping_only_proxies) == 0 ? [] : [
+    "These hosts must restart or rejoin, and each is the only proxy of its site in this module: ${join(", ", local.stopping_only_proxies)}. The site's routes fail until the proxy is back. To avoid the outage, add a second host to the site.",
+  ]
 }

@@ -174,9 +174,16 @@ variable "files" {
 }
 
 variable "skip_plan_checks" {
-  description = "Whether to allow a plan that replaces half of this module's control nodes, or keeps none of its control nodes or aggregators, for example because another module provides them. apply still checks the live mesh."
+  description = "Set this if another module provides control nodes, aggregators or proxies. The plan then does not require that this module keeps a host with each role. apply still checks the live mesh."
   type        = bool
   default     = false
+}
+
+variable "accept_loss" {
+  description = "Confirms a plan that was refused because it could lose the quorum, the audit log or access. Copy the value from the error. It names the loss, and expires within a day."
+  type        = map(string)
+  default     = {}
+  nullable    = false
 }
 
 variable "timeout_seconds" {

@@ -52,7 +52,7 @@ resource "terraform_data" "refusal" {
 # Terraform gives every failed check the same title, and prints only the first of several, so one check has all notes.
 check "note" {
   assert {
-    condition     = length(var.notes) == 0
-    error_message = join("\n\n", concat(["Note: nothing has failed, and you can apply this plan."], var.notes))
+    condition     = length(var.notes) == 0 || length(local.refused) > 0
+    error_message = join("\n\n", concat(["This is a note, not a failure. It does not stop the plan."], var.notes))
   }
 }

@@ -74,6 +74,16 @@ await() {
 	done
 }
 
+# briefly COMMAND... retries a command for long enough that the mesh hears from a node that has just restarted.
+briefly() {
+	local deadline=$((SECONDS + $(short_wait)))
+	until "$@"; do
+		stop_if_orphaned
+		[ $SECONDS -lt $deadline ] || return 1
+		sleep 1
+	done
+}
+
 # leave_out REASON aborts the current host's step and skips that host from then on. The other hosts continue.
 leave_out() {
 	echo "$*" >"$work/left-out/$name"

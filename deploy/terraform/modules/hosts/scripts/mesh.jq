@@ -13,46 +13,6 @@ def controls: members | select(has_role("control"));
 def member_at($name; $address; $region):
 	members | select(.node | .name == $name and (.addresses.mesh // "") == $address and .region == $region);
 
-# needed_for_quorum returns the reason why a node must not stop now, or null. A sole voter may stop, because waiting
-# would not help. With etcd there are no voters, and one control node is enough.
-def needed_for_quorum($name):
-	(.engine.name == "etcd") as $etcd
-	| [controls | select(.voter or $etcd)] as $voters
-	| ($voters | map(select(up | not).node.name)) as $down
-	| (if $etcd then 1 else ($voters | length / 2 | floor) + 1 end) as $quorum
-	| if any($voters[]; .node.name == $name and up) and $down != [] and ($voters | length) - ($down | length) <= $quorum
-	then "The mesh needs it for its quorum while these control nodes are down: \($down | join(", "))"
-	else null end;
-
-# needed_for_site returns the reason why a site's proxy must not stop now, or null. A site's only host may stop, because
-# waiting would not help.
-def needed_for_site($name; $spec):
-	first(
-		(members | select(up).node | select(.name == $name and (.private or .addresses.dial_out)).region) as $site
-		| select(any(members; .node.region == $site and .node.name != $name and has_role("proxy") and up) | not)
-		| [$spec.nodes[] | select(.region == $site and .name != $name and any(.roles[]; . == "proxy")).name]
-		| select(length > 0) | "It is the last proxy of site \($site) while these proxies are down: \(join(", "))")
-	// null;
-
-# needed_across_cut_link returns the reason why a voter must not stop for long, or null. The other voters may be unable
-# to elect a leader if they cannot reach each other. A voter that is itself unreachable is no bridge between them.
-def needed_across_cut_link($name):
-	[.warnings[]? | select(.kind == "WARNING_KIND_NODE_UNREACHED").subject] as $unreached
-	| [controls | select(.voter and IN(.node.id; $unreached[])).node.name] as $names
-	| if any(controls; .voter and .node.name == $name) and $names != [] and (IN($name; $names[]) | not)
-	then "The mesh may need it for its quorum while these control nodes are unreachable: \($names | join(", "))"
-	else null end;
-
-# needed_as_last_proxy is like needed_for_site, but needs no spec, and also covers the proxies that users connect to.
-def needed_as_last_proxy($name):
-	def serves: .node | if .private or .addresses.dial_out then "site \(.region)" else "users" end;
-	[members | select(has_role("proxy"))] as $proxies
-	| first(
-		($proxies[] | select(.node.name == $name and up) | serves) as $served
-		| [$proxies[] | select(.node.name != $name and serves == $served)] | select(length > 0 and all(up | not))
-		| "It is the last proxy for \($served) while these proxies are down: \(map(.node.name) | join(", "))")
-	// null;
-
 # can_transfer_lead reports whether the node is the leader and another control node is up to take over.
 def can_transfer_lead($name):
 	any(members; .node.name == $name and .leader) and any(controls; .node.name != $name and up);
@@ -164,21 +124,6 @@ def stranded_routes($hosts; $spec; $routes):
 # replaces_member reports whether the mesh still has a node with this host's name.
 def replaces_member: any(.named[]; is_member);
 
-# losses returns the reasons why the steps would leave the mesh without a control node or its audit log. The input is
-# the status.
-def losses($hosts; $accepted):
-	[members] as $members
-	| [$hosts[] | select(step == "rejoin" or step == "join") | . as $host | .named[] | select(is_member)
-		| {name: .node.name, control: has_role("control"), log: (has_role("aggregator") and ($host | keeps_log | not))}] as $leaving
-	| ($leaving | map(select(.control)) | select(length > 0)
-		| select(([$members[] | select(has_role("control"))] | length) == 1)
-		| select(any($hosts[]; step == "join" and wants("control") and (replaces_member | not)) | not)
-		| "\(.[0].name) is the only control node, so it cannot leave the mesh and join again. Add another one first"),
-	($leaving | map(select(.log).name) | . as $names | . - $accepted | select(length > 0)
-		| select(any($members[]; has_role("aggregator") and .live and (.node.name | IN($names[]) | not)) | not)
-		| "the audit log would be lost with \(join(", ")): no other aggregator runs. Add one in an apply of its own. "
-			+ "To give up the records, set IAPMESH_ACCEPT_LOSS=\(join(","))");
-
 # A step names a function of rollout.sh and how to call it: for one host at a time, for several hosts in parallel, or
 # once with the host names as arguments.
 def host_step($mode; $action; hosts): {mode: $mode, action: $action, hosts: [hosts.name]} | select(.hosts != []);
@@ -270,8 +215,8 @@ def plan_changes($hosts):
 		# No node stops until every node that must rejoin has a valid configuration and a key.
 		in_turn("prepare_rejoin"; due("rejoin")),
 
-		# These steps stop nodes, so each also checks needed_for_quorum and needed_for_site against the live mesh. Nodes
-		# that are already down go first, because that cannot cause an outage.
+		# These steps stop nodes, so each first asks iapmesh check nodes. Nodes that are already down go first, because that
+		# cannot cause an outage.
 		in_turn("restart"; down_first("restart")),
 		in_turn("rejoin"; down_first("rejoin")),
 		once("await_votes"),
@@ -286,10 +231,9 @@ def plan_changes($hosts):
 #   status           the output of iapmesh status -o json, or null if the mesh has not answered
 #   profile          {mesh, trust_domain}, or null if there is no file at profile_path
 #   routes           the mesh's routes, if it has private proxies
-#   accepted_losses  the names in IAPMESH_ACCEPT_LOSS
 #   wrong_host_key   whether SSH has rejected a host key
 def plan:
-	. as {$spec, $machines, $status, $profile, $routes, $accepted_losses}
+	. as {$spec, $machines, $status, $profile, $routes}
 	| ($status | join_hosts($spec; $machines)) as $hosts
 	| first(
 		refuse($hosts[] | refusal(.name; misfit($profile.mesh // ""))),
@@ -298,6 +242,6 @@ def plan:
 		(select($status == null) | plan_startup($hosts)),
 		refuse_distrusted($hosts),
 		refuse($hosts[] | refusal(.name; misplaced)),
-		refuse($status | refusal("mesh"; "Nothing was changed: \(losses($hosts; $accepted_losses), privacy_conflicts($hosts))")),
+		refuse($status | refusal("mesh"; "Nothing was changed: \(privacy_conflicts($hosts))")),
 		refuse($status | refusal("mesh"; "Nothing was changed: \(stranded_routes($hosts; $spec; $routes))")),
 		plan_changes($hosts));

@@ -15,8 +15,9 @@ die() { say "$*"; exit 1; }
 for program in ssh jq iapmesh gzip; do
 	command -v $program >/dev/null || die "$program is not installed on the machine that runs Terraform"
 done
+[[ $(iapmesh check nodes --help 2>&1) == *--erase* ]] || die "the iapmesh in PATH is older than this module. Install the new CLI"
 scripts=$(dirname "$0")
-for part in hosts ssh status rollout remove; do
+for part in hosts ssh status rollout remove retire; do
 	# shellcheck disable=SC1090
 	. "$scripts/$part.sh"
 done
@@ -28,6 +29,6 @@ mkdir "$work"/{machines,sockets,left-out,of}
 
 read_spec
 case "${1:-}" in
-await_login | save_host_key | rollout | remember | retire | remove | destroy) "$1" ;;
-*) die "usage: mesh.sh await_login|save_host_key|rollout|remember|retire|remove|destroy" ;;
+await_login | save_host_key | rollout | remember | retire | remove | confirm_destroy | destroy) "$1" ;;
+*) die "usage: mesh.sh await_login|save_host_key|rollout|remember|retire|remove|confirm_destroy|destroy" ;;
 esac

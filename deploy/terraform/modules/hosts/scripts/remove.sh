@@ -1,5 +1,5 @@
 # shellcheck shell=bash disable=SC2016,SC2034,SC2086,SC2154 # names have no spaces
-# Stops or removes a single node, or destroys the whole mesh.
+# Removes a single node, or destroys the whole mesh.
 
 # take_lock serializes node removals, which Terraform runs in parallel. The lock is a link, because creating a link is
 # atomic and macOS has no flock.
@@ -68,41 +68,6 @@ remove() {
 	forget_places
 }
 
-# retire stops a node before its machine is destroyed, so that the node drains and uploads the end of its audit log. If
-# the mesh needs the node, retire fails, and Terraform keeps the machine. The node does not leave the mesh, because only
-# the machine's ID may be changing, and then the rollout starts the node again.
-retire() {
-	local forget="To go on anyway, set IAPMESH_FORGET=$names" stopped=${TF_DATA_DIR:-.terraform}/iapmesh-stopped
-	use $names
-	! forgotten || return 0
-	if ! reach; then
-		# Another host key means that the machine has already been replaced.
-		[ -e "$work/wrong-key" ] || ! holds 'any(me; .live)' 2>/dev/null || die "its node still runs. Repair SSH. $forget"
-		return 0
-	fi
-	[ "$(machine '.runs and .node.name == "'$name'"')" = true ] || return 0
-	[ -e "$profile" ] || die "there is no profile $profile. Put an owner's profile there. $forget"
-
-	take_lock
-	await_mesh "$forget"
-	if ! can_stop 'needed_across_cut_link($name) // needed_as_last_proxy($name)'; then
-		# Failing after another node has stopped would leave that node down, because the rollout would not run.
-		[ "$(cat "$stopped" 2>/dev/null)" = $PPID ] ||
-			die "its machine is not replaced. $(cat "$here/why"). Repair those nodes, or replace their machines first"
-		say "warning: it keeps running for as long as its machine does. $(cat "$here/why")"
-		return 0
-	fi
-
-	give_up_lead
-	must stop
-	if ! (timeout=$((timeout < 60 ? timeout : 60)) && await "the mesh sees that it has stopped" holds 'all(me; up | not)'); then
-		must start
-		die "the mesh does not work without it, so it runs again, and its machine is not replaced"
-	fi
-	mkdir -p "${stopped%/*}" && echo $PPID >"$stopped"
-	say stopped
-}
-
 # over_hosts FILTER runs query with two extra variables: $hosts (see join_hosts in mesh.jq) and $mesh, the mesh ID from
 # the profile.
 over_hosts() {
@@ -131,7 +96,20 @@ uninstall() {
 	say removed
 }
 
+# confirm_destroy fails unless IAPMESH_DESTROY names the mesh. Every node of the module depends on every machine, so
+# terraform destroy -target for a single machine would otherwise erase them all.
+confirm_destroy() {
+	local domain=$trust_domain
+	[ -n "$domain" ] || [ -e "$profile" ] || return 0 # without a profile, no node can be removed
+	[ -n "$domain" ] || domain=$(jq -er .trust_domain "$profile")
+
+	[ "${IAPMESH_DESTROY:-}" = "$domain" ] || die "this would erase ALL nodes of this module, even if -target names a single" \
+		"machine. No node was changed. To remove one host, delete it from hosts and apply. To erase all nodes, repeat the" \
+		"command with IAPMESH_DESTROY=$domain"
+}
+
 destroy() {
+	confirm_destroy # again, because destroy_guard exists only after an apply has succeeded
 	[ -n "$trust_domain" ] || return 0 # this module did not create the mesh, so each node just leaves it
 	local others controls
 	together look_before_destroy $names

@@ -27,10 +27,9 @@ make_plan() {
 	[ ! -e "$profile" ] || identity=$(jq -c '{mesh, trust_domain}' "$profile")
 	[ ! -e "$work/wrong-key" ] || wrong_key=true
 	query '{spec: $spec[0], machines: ($machines | add // {}), status: ., $profile, $profile_path, $wrong_host_key,
-		accepted_losses: ($accepted | split(",")), routes: [$routes[].resources[]?.spec]} | plan' \
+		routes: [$routes[].resources[]?.spec]} | plan' \
 		--slurpfile routes "$work/routes" \
-		--argjson profile "$identity" --arg profile_path "$profile" --argjson wrong_host_key $wrong_key \
-		--arg accepted "${IAPMESH_ACCEPT_LOSS:-}" >"$work/plan"
+		--argjson profile "$identity" --arg profile_path "$profile" --argjson wrong_host_key $wrong_key >"$work/plan"
 
 	refusals=$(jq -r '.refusals[] | "\(.name): \(.reason)"' "$work/plan")
 	[ -n "$refusals" ] || return 0
@@ -200,6 +199,7 @@ come_back() {
 # prepare_rejoin does everything that a mistyped value can fail, while the old node still runs.
 prepare_rejoin() {
 	[ ! -e "$work/failed" ] || leave_out "not changed, because a step has failed on another machine"
+	require_successors
 	upload
 	must check_rejoin
 	issue_key

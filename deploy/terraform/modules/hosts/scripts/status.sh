@@ -39,20 +39,24 @@ check_profile() {
 	jq -e .mesh "$profile" >/dev/null 2>&1 || die "$profile is not a profile. Move it away, and put an owner's profile there if you have one"
 }
 
-# can_stop [FILTER] reports whether the mesh keeps its quorum, and the node's site keeps a proxy, without this node. FILTER
-# may return another reason why the node is needed. can_stop waits briefly for recently restarted nodes.
-# shellcheck disable=SC2120 # other files pass a filter
-can_stop() {
-	local deadline=$((SECONDS + $(short_wait)))
-	until holds 'needed_for_quorum($name) // needed_for_site($name; $spec[0]) // '"${1:-null} // true" \
-		--slurpfile spec "$work/spec" 2>"$here/why"; do
-		[ $SECONDS -lt $deadline ] || return 1
-		sleep 1
-	done
+# may --stop|--erase [CONDITION] reports whether iapmesh check nodes has no objection to that for the current host. Only
+# the objections that meet the jq CONDITION count. They are left in $here/objections, which is missing if the mesh did
+# not answer. $here/why has the explanation.
+may() {
+	rm -f "$here/objections"
+	admin check nodes "$1" "$name" -o json 2>&1 >"$here/answer" | grep -v '^{' >"$here/why" || true
+	[ -s "$here/answer" ] || return 1
+	jq "[.objections[] | select(.code != \"unknown_node\" and (${2:-true}))]" "$here/answer" >"$here/objections" &&
+		jq -r 'map(.text) | join(" ")' "$here/objections" >"$here/why" &&
+		objections_are 'length == 0'
 }
 
+objections_are() { [ -e "$here/objections" ] && [ "$(jq "$1" "$here/objections")" = true ]; }
+
+can_stop() { briefly may --stop; }
+
 give_up_lead() {
-	[ "$(status 'can_transfer_lead($name)')" = true ] || return 0
+	holds 'can_transfer_lead($name)' || return 0
 	admin control transfer >/dev/null || say "warning: it still leads"
 }
 
@@ -92,14 +96,26 @@ loss_hint() {
 		"records that only this node has"
 }
 
+# require_successors fails unless other nodes can take over the node's roles. The leader refuses such a departure too,
+# but only after the node has stopped.
+require_successors() {
+	await_mesh
+	[ "$(status '[controls.node.name] == [$name]')" != true ] ||
+		die "it is the last control node. Add others in an apply of their own first"
+
+	if loss_accepted || [ -e "$here/keeps-log" ] || [ "$(status 'any(members; .node.name == $name and has_role("aggregator"))')" != true ]; then
+		return 0
+	fi
+	briefly may --erase '.code == "audit_records" and (.unsure | not)' || die "it stays in the mesh. $(cat "$here/why") $(loss_hint)"
+}
+
 # prepare_departure waits until the node can safely leave the mesh.
 prepare_departure() {
-	await_mesh
+	require_successors
 	if [ "$(status 'any(controls; .node.name == $name)')" != true ]; then
 		can_stop || leave_out "it stays in the mesh. $(cat "$here/why")"
 		return
 	fi
-	[ "$(status '[controls] | length')" -gt 1 ] || die "it is the last control node. Add others in an apply of their own, then remove it"
 	renew
 	await_no_two_voters
 	can_stop || leave_out "it stays in the mesh. $(cat "$here/why")"
