@@ -9,6 +9,7 @@ locals {
   ssh_public_key = terraform_data.ssh_public_key.input
   startup_script = file("${path.module}/demo.sh")
   disk_gb        = 50
+  profile        = "~/.config/iapmesh/profiles/terraform-${terraform_data.trust_domain.input}.json"
 
   machine_cidrs = [for address in local.addresses : "${address}/32"]
   admin_cidrs   = distinct(var.admin_cidrs)
@@ -41,19 +42,19 @@ resource "terraform_data" "trust_domain" {
 module "mesh" {
   source       = "../../modules/hosts"
   trust_domain = terraform_data.trust_domain.input
-  profile      = "~/.config/iapmesh/profiles/terraform-${terraform_data.trust_domain.input}.json"
+  profile      = local.profile
   package      = { file = var.package }
   ssh          = { user = local.ssh_user }
   entrance     = "sites.${var.domain}" # sites connect through port 443, because the mesh port is closed to them
 
   hosts = { for region in keys(var.regions) : region => {
     address    = local.addresses[region]
-    machine_id = terraform_data.started[region].triggers_replace.machine_id
+    machine_id = terraform_data.resize[region].input.machine_id
     region     = region
     roles      = ["control", "proxy", "aggregator"]
   } }
 
-  skip_plan_checks = var.skip_plan_checks
+  accept_loss = var.accept_loss
 
   files = var.console == null ? {} : { "console.crt" = var.console.cert_file, "console.key" = var.console.key_file }
   config = {

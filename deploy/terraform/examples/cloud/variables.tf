@@ -137,8 +137,9 @@ variable "name" {
   }
 }
 
-variable "skip_plan_checks" {
-  description = "Allows a plan that stops or replaces most machines. Use it only for machines that are already lost, after you have recovered the quorum."
-  type        = bool
-  default     = false
+variable "accept_loss" {
+  description = "Confirms a plan that was refused because it could lose the quorum, audit records or access. Copy the value from the error. It names the loss, and expires within a day."
+  type        = map(string)
+  default     = {}
+  nullable    = false
 }

@@ -58,5 +58,5 @@ await() {
 await 600 3 serves_https "Check that the machine runs, and that your registrar delegates the domain to dns_zone. Then apply again." ||
 	{ iapmesh status; exit 1; } # its warnings include the certificate authority's errors
 # doctor runs less often, because each run shows up as failed requests at the identity provider.
-await 45 15 passes_doctor "Correct terraform.tfvars or your identity provider, and apply again. To store a new client secret,
-also increment client_secret_version. For details, run: iapmesh doctor --profile $IAPMESH_PROFILE"
+await 45 15 passes_doctor "Correct the cause above, and apply again. To store a new client secret, also
+increment client_secret_version. For details, run: iapmesh doctor --profile $IAPMESH_PROFILE"

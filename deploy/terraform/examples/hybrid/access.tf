@@ -9,6 +9,9 @@ resource "iapmesh_secret" "client" {
 resource "iapmesh_config" "access" {
   name = "access"
 
+  # Fails the plan of any terraform destroy, even with -target, unless IAPMESH_DESTROY names the mesh.
+  deletion_protection = true
+
   documents = [
     {
       kind         = "Settings"
