@@ -8,6 +8,9 @@ import (
 // The full text of a masked statement loses the passwords of its account statements. A string is dropped only
 // if every reading takes exactly these bytes for such a password, so dropping it cannot hide a statement.
 //
+// In an account statement, a string is a password unless it stands where the grammar has another kind of
+// string. The string is then either in a password's place, or part of a syntax error that no server runs.
+//
 // MySQL lexes a batch one statement at a time, and each statement can change the settings for the next. The
 // readings must therefore also agree on where each earlier statement ends.
 
@@ -93,7 +96,7 @@ const (
 	notAccount      accountKind = iota
 	definesAccount              // CREATE USER, ALTER ROLE, GRANT or similar
 	assignsPassword             // SET PASSWORD
-	unsureAccount               // the kind depends on a versioned comment, or on a function's arguments
+	unsureAccount               // the kind depends on a versioned comment, or on the text before the opening
 )
 
 // accountScan is what one reading finds in one statement. It is stricter than the scanner's roles, which mask
@@ -104,15 +107,22 @@ type accountScan struct {
 	end       int
 	endUnsure bool // servers may disagree about where the statement ends
 
-	kind    accountKind
-	opening []string // the statement's first tokens; a literal is stored as '
-	plugin  bool     // IDENTIFIED WITH or VIA has been seen, and its authentication string has not
-	expects bool     // a literal at this position is a password
-	parens  int      // the number of open parentheses
+	kind      accountKind
+	opening   []string // the statement's first tokens; a literal is stored as '
+	inner     bool     // the opening follows a word such as BEGIN
+	mayUpdate bool     // SET PASSWORD could also be part of UPDATE t begin SET password = …
+	grants    bool     // the statement is a GRANT
+	parens    int      // the number of open parentheses
+	versioned int      // the number of versioned comments
 
-	last    [2]string // the two previous tokens, the most recent first
-	tokens  int       // the number of tokens since the kind became known
-	demands bool      // anything but a literal or one of a few keywords is a syntax error at this position
+	last     [2]string // the two previous tokens, the most recent first
+	previous token     // the token of last[0]
+	tokens   int       // the number of tokens since the kind became known
+
+	inValues   bool // in a part with arbitrary strings: SET x = …, OPTIONS (…), or GRANT … before TO
+	identified bool // IDENTIFIED WITH or VIA has been seen
+	dropped    bool // the last literal was a password
+	demands    bool // anything but a literal or one of a few keywords is a syntax error at this position
 }
 
 // maxOpening exceeds the length of every opening that is recognized.
@@ -124,6 +134,10 @@ func readAccountStatement(s *scanner) (a accountScan) {
 		wasVersioned := s.inVersioned
 		t := s.next()
 		text := s.sql[t.start:t.end]
+
+		if s.inVersioned && !wasVersioned {
+			a.versioned++
+		}
 
 		// A server runs some versioned comments and skips others, so each must end at the same place either way.
 		if wasVersioned && s.inVersioned && (strings.Contains(text, "*/") || strings.Contains(text, "/*")) {
@@ -137,9 +151,10 @@ func readAccountStatement(s *scanner) (a accountScan) {
 		case a.endUnsure, s.inVersioned && a.kind != definesAccount:
 			a.kind = unsureAccount
 		case t.kind == comment, a.kind == unsureAccount:
+		case a.kind != notAccount && s.isLiteralPrefix(&t):
 		default:
 			a.note(s, &t, text)
-			a.last = [2]string{text, a.last[0]}
+			a.last, a.previous = [2]string{text, a.last[0]}, t
 		}
 	}
 }
@@ -159,25 +174,93 @@ func (a *accountScan) note(s *scanner, t *token, text string) {
 	switch {
 	case s.dialect == MySQL && a.restarts(text):
 	case a.kind == notAccount:
-		a.noteOpening(s.dialect, t, text)
+		a.noteOpening(s, t, text)
 		return
-	case t.kind == literal && a.expects: // adjacent strings are concatenated, so another may follow
-		a.plugin = false
-		a.add(span{t.bodyStart, t.bodyStart + len(t.body)})
-	case s.isLiteralPrefix(t):
-	case demanded && text == "=":
+	case t.kind == literal:
+		a.dropped = a.isPassword(s, t)
+		if a.dropped {
+			a.add(span{t.bodyStart, t.bodyStart + len(t.body)})
+		}
+	case a.mayUpdate && !isOneOf(text, "for", "=", "(", ")", "password", "old_password", "replace"):
+		a.kind = unsureAccount
+	case demanded && isOneOf(text, "=", "(", "to"):
 		a.demands = true
 	case demanded && !s.inVersioned && !isOneOf(text, "null", "password", "random", "?"):
 		a.add(misquotedPassword(s.sql, t))
-		a.expects = false
 	case s.dialect == PostgreSQL:
-		a.expects = t.kind == word && (isPasswordWord(text) || isOneOf(text, "by"))
-		// Elsewhere, the word can be the name of a role or a setting.
-		a.demands = isOneOf(text, "password") && (a.tokens == 1 || isOneOf(a.last[0], "with", "encrypted", "login"))
+		a.notePostgres(text)
 	default:
 		a.noteMySQL(text)
 	}
 	a.tokens++
+}
+
+// notePostgres handles a word or symbol of a PostgreSQL account statement.
+func (a *accountScan) notePostgres(text string) {
+	switch {
+	case isOneOf(text, "set") && a.tokens > 0, text == "(" && isOneOf(a.last[0], "options"):
+		a.inValues = true
+	case isOneOf(text, "password"): // elsewhere, the word can be the name of a role or a setting
+		a.demands = a.tokens == 1 || isOneOf(a.last[0], "with", "encrypted", "login")
+	case isOneOf(text, "by"):
+		a.demands = isIdentified(a.last[0])
+	}
+}
+
+// noteMySQL handles a word or symbol of a MySQL account statement.
+func (a *accountScan) noteMySQL(text string) {
+	switch {
+	case isOneOf(text, "for"):
+		a.mayUpdate = false
+	case isOneOf(text, "to", "by"):
+		a.inValues, a.demands = false, isOneOf(text, "by") && isIdentified(a.last[0])
+	case isOneOf(text, "with", "via") && isIdentified(a.last[0]):
+		a.identified = true
+	}
+}
+
+// isPassword reports whether t, a literal in an account statement, is a password.
+func (a *accountScan) isPassword(s *scanner, t *token) bool {
+	last := a.last[0]
+	announced := isPasswordWord(last) || isIdentified(last) || isOneOf(last, "by", "as", "using", "replace", "(")
+
+	switch {
+	case s.dialect == PostgreSQL && a.previous.kind == literal &&
+		strings.ContainsAny(s.sql[a.previous.end:t.start], "\r\n"): // the string continues on a new line
+		return a.dropped
+	case a.inValues:
+		return isPasswordWord(last)
+	case a.expectsOtherString():
+		return false
+	case s.dialect == MySQL && t.quote == 0, s.comesNext("@"): // a number such as 0x10, or an account's name
+		return announced
+	case a.versioned > 1: // no reading runs one comment and skips another, which could make the string a name
+		return announced
+	}
+	return true
+}
+
+// expectsOtherString reports whether the grammar has a string other than a password at this position.
+func (a *accountScan) expectsOtherString() bool {
+	last, before := a.last[0], a.last[1]
+	if last == "=" {
+		return isOneOf(before, "directory") // CLONE INSTANCE … IDENTIFIED BY '…' DATA DIRECTORY = '…'
+	}
+
+	switch {
+	case last == ",": // between accounts, but not between the arguments of a function
+		return a.parens == 0
+	case isOneOf(last, "with", "via"): // an authentication plugin
+		return isIdentified(before)
+	case isOneOf(last, "to"):
+		return a.grants || isOneOf(before, "rename")
+	case isOneOf(last, "as"): // GRANT … AS 'root'
+		return a.grants && (!a.identified || isOneOf(before, "option"))
+	case isOneOf(last, "admin"): // CREATE ROLE a WITH ADMIN 'b'
+		return isOneOf(before, "with")
+	}
+	return isOneOf(last, "user", "role", "group", "exists", "for", "except", "@", "or", "until", "uescape",
+		"comment", "attribute", "subject", "issuer", "cipher", "directory")
 }
 
 // restarts handles the tokens with which a MySQL account statement begins inside another statement, and
@@ -192,11 +275,10 @@ func (a *accountScan) restarts(text string) bool {
 		if !isOneOf(a.opening[1], "statement") {
 			a.opening = a.opening[:1]
 		}
-		a.kind, a.expects = notAccount, false
-	case a.kind == notAccount && isOneOf(text, "by") && isOneOf(a.last[0], "identified") &&
+		a.kind = notAccount
+	case a.kind == notAccount && isOneOf(text, "by") && isIdentified(a.last[0]) &&
 		!isOneOf(a.last[1], "rows"): // in a stored program, but not in LOAD XML
-		a.kind = definesAccount
-		a.noteMySQL(text)
+		a.kind, a.demands = definesAccount, true
 	default:
 		return false
 	}
@@ -226,10 +308,11 @@ func misquotedPassword(sql string, t *token) span {
 }
 
 // noteOpening determines the kind of the statement from its first tokens.
-func (a *accountScan) noteOpening(d Dialect, t *token, text string) {
+func (a *accountScan) noteOpening(s *scanner, t *token, text string) {
 	switch {
-	case t.kind == word && startsStatement(text): // as in IF … THEN CREATE ROLE
-		a.opening = a.opening[:0]
+	// A statement can start after THEN or BEGIN, but not in ALTER TABLE begin ALTER role SET DEFAULT '…'.
+	case t.kind == word && startsStatement(text) && !isOneOf(a.last[0], "table", "view", "only", "exists", "."):
+		a.opening, a.inner = a.opening[:0], true
 		return
 	case len(a.opening) == maxOpening:
 		return
@@ -242,35 +325,15 @@ func (a *accountScan) noteOpening(d Dialect, t *token, text string) {
 	case len(a.opening) == 2 && isOneOf(a.opening[0], "create", "alter") &&
 		isOneOf(text, "user", "role", "group"):
 		a.kind = definesAccount
-	case d != MySQL:
-	case a.opensWith("grant"), a.opensWith("create", "or", "replace", "user"):
+	case s.dialect != MySQL:
+	case a.opensWith("grant"):
+		a.kind, a.grants, a.inValues = definesAccount, true, true
+	case a.opensWith("create", "or", "replace", "user"):
 		a.kind = definesAccount
-	case a.opensWith("set", "password", "="), a.opensWith("set", "password", "for"):
-		a.kind, a.expects = assignsPassword, text == "="
-	}
-}
-
-// noteMySQL determines whether a password can follow a token of a MySQL account statement.
-func (a *accountScan) noteMySQL(text string) {
-	switch {
-	case text == "," && a.kind == assignsPassword: // between the arguments of a function
-		a.kind = unsureAccount
-	case text == ",":
-		a.plugin, a.expects = false, false
-	case text == "=":
-		a.expects = a.kind == assignsPassword
-	case isOneOf(text, "by", "replace", "identified"):
-		a.expects, a.demands = true, isOneOf(text, "by") && isOneOf(a.last[0], "identified")
-	case isOneOf(text, "with", "via", "or"):
-		a.plugin, a.expects = true, false
-	case isOneOf(text, "grant"): // WITH GRANT OPTION AS 'root'
-		a.plugin, a.expects = false, false
-	case isOneOf(text, "as", "using"):
-		a.expects = a.plugin
-	case isOneOf(text, "password") && a.kind == definesAccount:
-		a.expects = true
-	case !isOneOf(text, "password", "old_password", "("):
-		a.expects = false
+	// After a comma, the word can also name a role, as in SET DEFAULT ROLE a, password TO 'b'.
+	case a.opensWith("set", "password") && a.last[0] != "," && !s.comesNext("."),
+		a.opensWith("set", "password", "="), a.opensWith("set", "password", "for"):
+		a.kind, a.mayUpdate = assignsPassword, a.inner && !isOneOf(text, "for")
 	}
 }
 

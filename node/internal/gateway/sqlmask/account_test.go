@@ -25,6 +25,19 @@ var fullTexts = map[sqlmask.Dialect][]string{
 		// Quoting mistakes
 		`ALTER ROLE a PASSWORD "«x y»"; ALTER ROLE b WITH PASSWORD «Pa$$w0rd!» LOGIN; ALTER ROLE c PASSWORD = '«x»'`,
 
+		// Other syntax errors
+		"ALTER ROLE a WITH '«x»'",
+		"ALTER ROLE admin '«x»'",
+		"CREATE USER a IDENTIFIED '«x»'",
+		"BEGIN; CREATE USER 'a' PASS '«x»' VALID UNTIL '2030'\n'-01-01' '«y»'; SELECT 'kept'",
+		"ALTER USER a PASSWORD('«x»'); ALTER USER a PASSWORD TO '«x»'; ALTER USER a SET PASSWORD '«x»'",
+		"ALTER USER a PASSWORD '«x»' || '«y»'; ALTER USER a WITH LOGIN E'«x»'; ALTER USER a IDENTIFED BY «x»",
+		"DO $$ BEGIN CREATE ROLE a LOGIN '«x»'; END $$",
+
+		// Other strings of account statements, and statements that only resemble them
+		"ALTER ROLE a PASSWORD '«x»'; ALTER ROLE a SET search_path = 'b', 'c'; ALTER ROLE a SET TIME ZONE 'UTC'",
+		"ALTER ROLE a PASSWORD '«x»'; ALTER TABLE loop ALTER role TYPE text USING run('DROP TABLE t')",
+
 		// Not an account's password, or not under every reading
 		`ALTER ROLE password "superuser"; ALTER ROLE a PASSWORD NULL; CREATE ROLE a IN ROLE password SUPERUSER;` +
 			`ALTER ROLE a SET password = 'kept'`,
@@ -53,6 +66,31 @@ var fullTexts = map[sqlmask.Dialect][]string{
 		// Quoting mistakes
 		"ALTER USER a IDENTIFIED BY «x!1» ACCOUNT LOCK; ALTER USER a IDENTIFIED BY `«x y»`;" +
 			"ALTER USER a IDENTIFIED BY «‘x’»; ALTER USER a PASSWORD '«x»'; ALTER USER a IDENTIFIED '«x»'",
+
+		// Other syntax errors
+		"ALTER USER a PASSWORD '«x»'",
+		"ALTER USER a IDENTIFED BY '«x»'",
+		"ALTER USER 'a'@'%' '«x»'",
+		"ALTER USER a WITH '«x»'",
+		"SET PASSWORD '«x»'",
+		"SET PASSWORD FOR 'a'@'%' TO '«x»'",
+		"BEGIN; ALTER USER a SET PASSWORD = '«x»'; CREATE USER a IDENTIFIED AS '«x»'; DO 'kept'",
+		"CREATE USER a IDENTIFIED BY = '«x»'; CREATE USER a IDENTIFIED WITH p '«x»'; CREATE USER a PASS '«x»'",
+		"GRANT ALL ON *.* TO 'a' '«x»'; GRANT ALL ON *.* 'a'@'%' IDENTIFIED BY '«x»'",
+		"SET PASSWORD = CONCAT('«x»', '«y»'), @s = 'kept'; SET PASSWORD TO RANDOM REPLACE '«x»'",
+		"CRATE USER a IDENTIFED BY '«x»'; ALTER USER a IDENTIFED BY «x»",
+
+		// Other strings of account statements, and statements that only resemble them
+		"CREATE USER IF NOT EXISTS 'a'@'h' IDENTIFIED WITH 'p' BY '«x»', 'b' DEFAULT ROLE 'r', 's' REQUIRE " +
+			"SUBJECT 's' AND ISSUER 'i' CIPHER 'c' WITH MAX_USER_CONNECTIONS 0x10 ATTRIBUTE '{}'; DO 1",
+		"SET PASSWORD = '«x»'; GRANT 'r', 's' TO 'a', 'b' AS 'c' WITH ROLE ALL EXCEPT 'd'; " +
+			`GRANT SELECT (identified, "c") ON "d"."t" TO 'a'; GRANT PROXY ON 'a' TO 'b'; ` +
+			"CREATE ROLE 'r' WITH ADMIN 'a'",
+		"SET PASSWORD = '«x»'; SET DEFAULT ROLE r, password TO 'eve'",
+		"CLONE INSTANCE FROM 'a'@'h':3306 IDENTIFIED BY '«x»' DATA DIRECTORY = '/kept'",
+		"SET PASSWORD = '«x»'; UPDATE t begin SET password = run('kept') WHERE a = 'kept'",
+		"BEGIN NOT ATOMIC SET PASSWORD FOR a@b = '«x»'; IF 1 THEN SET PASSWORD = PASSWORD('«y»'); END IF; END",
+		"SET PASSWORD = '«x»'; CREATE USER a /*!50000 , */ /*!99999 b */ 'eve'",
 
 		// Not an account's password, or not under every reading
 		"SET @a = IF(1, password = 'kept', 2); SET STATEMENT a = 1 FOR UPDATE t SET a = 1, password = 'kept'",

@@ -216,6 +216,8 @@ func (s *scanner) isAccountDetail() bool {
 		return isOneOf(s.first, "grant") && !s.identified
 	case strings.HasPrefix(rest, "@"):
 		return true
+	case isOneOf(s.last, "to") && isOneOf(s.first, "set", "alter"): // SET PASSWORD FOR a TO '…' is a mistake
+		return isOneOf(s.before, "rename")
 	}
 	return isOneOf(s.last, "user", "role", "exists", "grant", "on", "to", "for", "except", "until", "comment",
 		"attribute", "subject", "issuer", "cipher", "@", ",", ".")
