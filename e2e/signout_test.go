@@ -182,8 +182,11 @@ func TestSignOutHidesProtectedPagesFromNextUser(t *testing.T) {
 	last.shows(console, "You are signed out of the console")
 	for _, b := range []*browser{next.browser, last} {
 		b.goesBack()
-		b.shows(login, "")
+		b.shows(console, "Sign in to continue")
 	}
+	last.script(`document.querySelector("a.button").click(), ""`)
+	last.signsInAs("ana")
+	last.shows(console, "Sign out")
 }
 
 // The following methods poll with scripts, because chromedp's other actions do not notice that a page was

@@ -14,6 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node/login"
 	"github.com/iapmesh/iapmesh/node/nodetest"
+	"github.com/iapmesh/iapmesh/node/page"
 	"github.com/iapmesh/iapmesh/node/session"
 	"github.com/iapmesh/iapmesh/node/signins"
 )
@@ -65,7 +66,12 @@ func (u *user) renews() bool {
 // opensConsole starts a new console session.
 func (u *user) opensConsole() bool {
 	u.c.t.Helper()
-	status, _ := u.open(u.c.mesh.In(region).Console("/sign-in?rd=/sessions"))
+	status, text := u.open(u.c.mesh.In(region).Console("/sign-in?rd=/sessions"))
+	if u.page.Header.Get(page.ResponseHeader) == "signed_out" { // after a sign-out, a sign-in takes a click
+		_, link, _ := strings.Cut(text, `href="`)
+		link, _, _ = strings.Cut(link, `"`)
+		status, _ = u.open(u.c.mesh.In(region).Console(html.UnescapeString(link)))
+	}
 	return status == http.StatusOK && u.page.Request.URL.Path == "/sessions"
 }
 

@@ -22,7 +22,6 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/internal/testkit/tier"
-	"github.com/iapmesh/iapmesh/node/internal/admin/adminsession"
 	"github.com/iapmesh/iapmesh/node/nodetest"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -89,11 +88,10 @@ func TestAppsConsoleAndCLIHandleProviderFailuresAlike(t *testing.T) {
 	mesh := nodetest.StartWithConsole(log, "eu-west")
 	provider, west := useScriptedProvider(mesh), mesh.In("eu-west")
 
-	const cliLogin = adminsession.PathLogin + "?key=u-aaaaaaaaaaaaaaaa"
 	entryPoints := []struct{ name, origin, signIn, target string }{
 		{"application", west.URL(nodetest.EchoHost, ""), "/.iapmesh/sign_in", "/whoami"},
 		{"console", west.Console(""), "/sign-in", "/keys"},
-		{"admin login", west.Console(""), "/sign-in", cliLogin},
+		{"admin login", west.Console(""), "/sign-in", cliLoginPath},
 	}
 
 	requestID := regexp.MustCompile(`[0-9a-f-]{32,}`)

@@ -25,10 +25,10 @@ var expiredFormPage = lazy.Parse(page.Parse, web.MustRead(files, "expiredform"))
 // The node stores nothing, and signing in submits nothing. The second submission is an ordinary same-origin
 // POST, so its session, role and resource versions are all checked again.
 func (h *Handler) refuseForm(r *web.Request, why error) {
-	signIn := signInURL("/", "", false)
+	signIn := signInURL(r, "/", "", false)
 	m := page.Message{Title: "Your session has ended", Button: page.Link{Text: "Sign in again", URL: signIn}}
 	if r.URL.Path == adminsession.PathSignOut {
-		markSignedOut(r)
+		m.Button.URL = markSignedOut(r)
 		m.Write(r.Writer, http.StatusForbidden, "session_ended")
 		return
 	}

@@ -69,7 +69,7 @@ func (h *Handler) explainRefusal(
 	m = page.Message{Title: "You were not signed in", Request: hex.EncodeToString(derive.Random(16)),
 		Text: []string{"The sign-in expired, was already completed, or was refused by the " +
 			"identity provider."},
-		Button: page.Link{Text: "Sign in again", URL: signInURL(returnTo, "", false)},
+		Button: page.Link{Text: "Sign in again", URL: signInURL(r, returnTo, "", false)},
 		Ask:    "If you need help, ask", Contact: "an owner of the mesh"}
 
 	status, result := http.StatusForbidden, "failed"
@@ -89,7 +89,7 @@ func (h *Handler) explainRefusal(
 		// Offer a link to choose another account. Otherwise the provider could remember the wrong account, and
 		// every retry would be refused.
 		m.Text = []string{refusal.Advice()}
-		m.Links = []page.Link{{Text: "Use another account", URL: signInURL(returnTo, "", true)}}
+		m.Links = []page.Link{{Text: "Use another account", URL: signInURL(r, returnTo, "", true)}}
 	case errors.Is(err, login.ErrReauthenticate):
 		result = "refused"
 		m.Text = []string{login.ReauthenticationText(who.Provider(), err)}
@@ -97,7 +97,7 @@ func (h *Handler) explainRefusal(
 		result, m.Title = "refused", "Zone editors cannot use the console"
 		m.Text = []string{"You are signed in as " + cmp.Or(who.Email, who.Subject) + ". You can edit the routes " +
 			"of " + zonesText(r, who) + " with the CLI or Terraform.", "To begin, run: iapmesh admin login " + r.Host}
-		m.Button = page.Link{Text: "Use another account", URL: signInURL(returnTo, "", true)}
+		m.Button = page.Link{Text: "Use another account", URL: signInURL(r, returnTo, "", true)}
 	case who.Subject != "":
 		result, m.Title = "refused", "You do not have access to the console"
 		m.Text = []string{"You are signed in as " + cmp.Or(who.Email, who.Subject) +
@@ -106,7 +106,7 @@ func (h *Handler) explainRefusal(
 			m.Text = append(m.Text, "Your identity provider has not verified your email address, so the "+
 				"address cannot give you a role.")
 		}
-		m.Button = page.Link{Text: "Use another account", URL: signInURL(returnTo, "", true)}
+		m.Button = page.Link{Text: "Use another account", URL: signInURL(r, returnTo, "", true)}
 		if missing, ok := errors.AsType[*missingGroupsError](err); ok {
 			m.Text = append(m.Text, missing.advice)
 		}

@@ -2,6 +2,7 @@ package auth
 
 import (
 	"cmp"
+	"crypto/rand"
 	"errors"
 	"maps"
 	"net/http"
@@ -33,9 +34,13 @@ const (
 	maxReturn  = 500 // longer return URLs do not fit in the attempt cookie, and get separate cookies
 
 	// signedOutCookie marks a browser from a sign-out until its next sign-in. The provider's session outlasts
-	// the console's, so without a prompt, Back would sign the administrator in again.
+	// the console's, and a provider may ignore a request to prompt, so Back could sign the administrator in
+	// again. A marked browser therefore starts a sign-in only from a link that has the cookie's value in
+	// signedOutParam. The value is new at each sign-out, so no URL in the browser's history has it.
 	signedOutCookie = "__Host-iapmesh_console_signed_out"
+	signedOutParam  = "signed_out"
 	signedOutLife   = 400 * 24 * time.Hour // the longest that browsers allow
+	signedOutTitle  = "You are signed out of the console"
 )
 
 // Require returns a handler that calls serve for signed-in administrators, and asks anyone else to sign in.
@@ -54,7 +59,7 @@ func (h *Handler) Require(serve func(*web.Request)) http.Handler {
 		}
 
 		endedPage := page.Message{Title: "Your session has ended", Button: page.Link{Text: "Sign in again",
-			URL: signInURL(r.URL.RequestURI(), "", false)}}
+			URL: signInURL(r, r.URL.RequestURI(), "", false)}}
 		switch {
 		case r.WantsEvents() && errors.Is(err, adminsession.ErrExpired):
 			r.SendExpired()
@@ -69,8 +74,13 @@ func (h *Handler) Require(serve func(*web.Request)) http.Handler {
 	})
 }
 
-func signInURL(returnTo, provider string, choose bool) string {
+// signInURL returns the URL of a link that starts a sign-in. Never redirect to it: after a sign-out, a
+// request for this URL counts as the user's click.
+func signInURL(r *web.Request, returnTo, provider string, choose bool) string {
 	query := url.Values{"rd": {returnTo}}
+	if mark := cookie(r, signedOutCookie); mark != "" {
+		query.Set(signedOutParam, mark)
+	}
 	if provider != "" {
 		query.Set("provider", provider)
 	}
@@ -96,14 +106,13 @@ func returnToAddress(r *web.Request) {
 		Write(r.Writer, http.StatusNotFound, "not_found")
 }
 
-// beginSignIn redirects to an identity provider. If choose is set, and after a sign-out, the provider shows
-// its account picker.
+// beginSignIn redirects to an identity provider. If choose is set, the provider is asked to show its account
+// picker. After a sign-out, the provider is always asked to, and the user must first click a sign-in link.
 func (h *Handler) beginSignIn(r *web.Request, returnTo, provider string, choose bool) {
-	choose = choose || cookie(r, signedOutCookie) != ""
 	if len(returnTo) > cookies.MaxAddress {
 		page.Message{Title: "This address is too long for a sign-in",
 			Text:   []string{"Sign in first, and then open your link again."},
-			Button: page.Link{Text: "Sign in", URL: signInURL("/", "", false)}}.
+			Button: page.Link{Text: "Sign in", URL: signInURL(r, "/", "", false)}}.
 			Write(r.Writer, http.StatusRequestURITooLong, "sign_in_failed")
 		return
 	}
@@ -111,6 +120,16 @@ func (h *Handler) beginSignIn(r *web.Request, returnTo, provider string, choose 
 	returnTo = web.LocalPath(returnTo)
 	if len(returnTo) > maxReturn {
 		returnTo = cookies.KeepAddress(r.Writer, pathReturn, returnTo)
+	}
+
+	if mark := cookie(r, signedOutCookie); mark != "" {
+		choose = true
+		if r.URL.Query().Get(signedOutParam) != mark {
+			page.Message{Title: signedOutTitle, Text: []string{"Sign in to continue."},
+				Button: page.Link{Text: "Sign in", URL: signInURL(r, returnTo, provider, choose), Fragment: true}}.
+				Write(r.Writer, http.StatusForbidden, "signed_out")
+			return
+		}
 	}
 
 	providers := r.View.Config.Settings.Console.Providers()
@@ -127,7 +146,8 @@ func (h *Handler) beginSignIn(r *web.Request, returnTo, provider string, choose 
 			m = page.Message{Title: "You cannot sign in here", Text: []string{"Only Services have a role."}}
 		}
 		for _, name := range providers {
-			m.Links = append(m.Links, page.Link{Text: "Sign in with " + name, URL: signInURL(returnTo, name, choose)})
+			m.Links = append(m.Links,
+				page.Link{Text: "Sign in with " + name, URL: signInURL(r, returnTo, name, choose)})
 		}
 		m.Write(r.Writer, http.StatusOK, "sign_in_choose")
 		return
@@ -267,10 +287,10 @@ func confirmSignOut(r *web.Request) {
 // signOut clears the cookie, and asks the leader to revoke the session in case the cookie was copied.
 func signOut(r *web.Request) {
 	setCookie(r, session.Cookie, "", -time.Second, http.SameSiteLaxMode)
-	markSignedOut(r)
-	m := page.Message{Title: "You are signed out of the console",
+	signIn := markSignedOut(r)
+	m := page.Message{Title: signedOutTitle,
 		Text:   []string{"This does not sign you out of your identity provider or your applications."},
-		Button: page.Link{Text: "Sign in again", URL: signInURL("/", "", true)}}
+		Button: page.Link{Text: "Sign in again", URL: signIn}}
 	_, err := r.Revoke(&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_SESSION,
 		Value: r.Session.ID, Reason: "signed out of the console"})
 	if err != nil {
@@ -280,16 +300,20 @@ func signOut(r *web.Request) {
 	m.Write(r.Writer, http.StatusOK, "signed_out")
 }
 
-// markSignedOut makes the provider prompt at the browser's next sign-in. It also cancels unfinished sign-ins,
-// which began without a prompt, and removes the pages of other tabs from the back-forward cache.
-func markSignedOut(r *web.Request) {
+// markSignedOut sets signedOutCookie, and returns the URL for a sign-in button. It also cancels unfinished
+// sign-ins, which a provider's URL in the history could complete, and removes the pages of other tabs from
+// the back-forward cache.
+func markSignedOut(r *web.Request) (signIn string) {
 	r.Writer.Header().Set("Clear-Site-Data", `"cache"`)
-	setCookie(r, signedOutCookie, "1", signedOutLife, http.SameSiteLaxMode)
-	for _, name := range attemptCookies() {
+	for _, name := range append(attemptCookies(), pendingCookie) {
 		if cookie(r, name) != "" {
 			setCookie(r, name, "", -time.Second, http.SameSiteNoneMode)
 		}
 	}
+
+	mark := rand.Text()
+	setCookie(r, signedOutCookie, mark, signedOutLife, http.SameSiteLaxMode)
+	return pathSignIn + "?" + url.Values{"rd": {"/"}, "account": {"other"}, signedOutParam: {mark}}.Encode()
 }
 
 // cookie returns a cookie's value, or "" if the cookie is missing or duplicated.
