@@ -71,6 +71,20 @@ func TestLiftingAddressBlockKeepsSessionsRevoked(t *testing.T) {
 	}
 }
 
+func TestRepeatedBlockKeepsReasonUnlessItHasOne(t *testing.T) {
+	t.Parallel()
+	old := blockWith()
+	old.Reason = "left the company"
+
+	for reason, want := range map[string]string{"": old.Reason, "stolen laptop": "stolen laptop"} {
+		next := blockWith()
+		next.Reason = reason
+		if got := keyring.MergeRevocation(old, next).Reason; got != want {
+			t.Errorf("reason after a second block with the reason %q = %q, want %q", reason, got, want)
+		}
+	}
+}
+
 // Two blocks of one account are merged by a repeated command, a signed denial or a restore. The result must
 // refuse exactly the users whom either block refuses.
 func TestMergedBlocksCoverBothOriginals(t *testing.T) {

@@ -110,11 +110,12 @@ func (r *Revocation) Over(now time.Time) bool {
 }
 
 // MergeRevocation returns the record to store when next replaces the existing revocation old. next takes
-// precedence, except that an existing block and its addresses remain until lifted, and the expiry time never
-// moves earlier.
+// precedence, except that an existing block and its addresses remain until lifted, a block keeps its reason
+// unless next has one, and the expiry time never moves earlier.
 func MergeRevocation(old, next Revocation) Revocation {
 	if old.Block {
 		next.Addresses = old.Addresses.With(old.Value, next.Addresses.List()...)
+		next.Reason = cmp.Or(next.Reason, old.Reason)
 	}
 	if old.Block && !next.Block {
 		next.Block, next.ExpiresAt = true, time.Time{}
