@@ -31,6 +31,8 @@ func TestBlockAppliesToOtherAccountsWithSameEmail(t *testing.T) {
 
 	line.expectOutput(0, "ana@example.com at all providers", "", "revoke", "user", "other/earlier", "--block", "--email", ana,
 		"--force", "--wait")
+	line.expectOutput(1, "an earlier block also covers its email address", "", "revoke", "user", "other/earlier",
+		"--block", "--account-only", "--force")
 	line.expectOutput(0, "the block on other/earlier also applies", "", "get", "revocations")
 	line.expectOutput(0, "has blocked", "", "access", ana, "--group", "dev/engineering")
 	if got := eu.TrySignIn(ana).Header.Get("X-Iapmesh-Response"); got != "blocked" {

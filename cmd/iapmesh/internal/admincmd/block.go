@@ -86,7 +86,7 @@ func addressText(account string, a keyring.BlockedAddress) string {
 }
 
 // printUserBlock prints the result of blocking a user, including whether the email address is blocked. It
-// returns an error if the block covers less than the flags requested.
+// returns an error if the block covers less or more than the flags requested.
 func printUserBlock(
 	ctx context.Context, c *cli.Context, req *iapmeshv1.RevokeRequest, resp *iapmeshv1.RevokeResponse, about func(*cli.Table),
 ) error {
@@ -133,6 +133,10 @@ func printUserBlock(
 	if err == nil && len(req.Addresses) > 0 && addresses == "" {
 		return fault.New(fault.Conflict, "%s is blocked, but its email address is not: see the "+
 			"warning above", req.Value)
+	}
+	if err == nil && req.AccountOnly && addresses != "" {
+		return fault.New(fault.Conflict, "%s is blocked, but an earlier block also covers its email address. To "+
+			"block only the account, unblock it, and then rerun this command", req.Value)
 	}
 	return err
 }
