@@ -27,6 +27,13 @@ func (s *Set) Policy(id string) (Policy, bool) {
 	return r.public(), true
 }
 
+// DeniesEveryone reports whether the policy with the given ID is a short-form deny rule that does not depend
+// on who the caller is, such as {anyone: true, ips: [203.0.113.0/24]}.
+func (s *Set) DeniesEveryone(id string) bool {
+	r, ok := s.byID[id]
+	return ok && r.short && r.forbid && r.isBroad() && !r.personal
+}
+
 // RoutePolicies lists the policies that are evaluated for a route, sorted by ID. This includes its zones'
 // policies and the global policies. It returns nil for an unknown route.
 func (s *Set) RoutePolicies(name string) []Policy {

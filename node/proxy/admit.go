@@ -80,6 +80,8 @@ func (x *exchange) notAdmitted(err error) {
 		x.refuse(loopDetected)
 	case errors.Is(err, gate.ErrUnknownAddress):
 		x.refuseAnonymous(err)
+	case errors.Is(err, gate.ErrEveryoneDenied) && len(x.req.Route.IdentityProviders) == 0:
+		x.refuse(denied.after(err)) // there is no sign-in, and a service's token would not help
 	case errors.Is(err, gate.ErrAnonymous):
 		x.askToSignIn()
 	case rateErr != nil:

@@ -76,6 +76,36 @@ func TestIPRulesFailClosedBehindUntrustedProxy(t *testing.T) {
 	}
 }
 
+func TestDenyOnRouteWithoutSignInAnswers403(t *testing.T) {
+	t.Parallel()
+	mesh := newTestMesh(t, options{routes: officeYAML + `---
+kind: Route
+name: hooks
+hosts: [hooks.example.com]
+upstreams: [{url: http://APP}]
+allow: [{authenticated: true}]
+deny: [{ips: [203.0.113.0/24]}, {domains: [example.org]}, {emails: [eve@example.com]}]
+`})
+
+	for _, tc := range []struct {
+		host, peer string
+		want       int
+	}{
+		{"office.example.com", "203.0.113.9", http.StatusForbidden},
+		{"hooks.example.com", "203.0.113.9", http.StatusForbidden},
+		{"hooks.example.com", "192.0.2.1", http.StatusUnauthorized}, // a service's token would help
+	} {
+		r := httptest.NewRequestWithContext(t.Context(), http.MethodGet, "https://"+tc.host+"/", nil)
+		r.RemoteAddr, r.RequestURI = tc.peer+":1234", "/"
+		w := httptest.NewRecorder()
+		mesh.proxy.ServeHTTP(w, r)
+
+		if w.Code != tc.want {
+			t.Errorf("response of %s to %s = %d %s, want %d", tc.host, tc.peer, w.Code, w.Body, tc.want)
+		}
+	}
+}
+
 func TestDenialForUnknownAddressNamesTrustedProxies(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: officeYAML})

@@ -21,6 +21,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -148,7 +149,7 @@ func (g *Gate) Admit(ctx context.Context, r *Request) (*Permit, error) {
 	if r.Caller.Session == nil && errors.Is(v.err, ErrDenied) {
 		foreign := r.Caller.Foreign
 		if foreign == nil || len(r.Route.IdentityProviders) == 0 {
-			return nil, v.anonymous()
+			return nil, v.anonymous(r)
 		}
 		v.err = ErrOtherProvider
 		v.Reason = "the session is of identity provider " + foreign.Identity.Provider() +
@@ -193,10 +194,16 @@ func (g *Gate) Admit(ctx context.Context, r *Request) (*Permit, error) {
 // known.
 var ErrUnknownAddress = fmt.Errorf("%w, and the client's address is not known", ErrAnonymous)
 
+// ErrEveryoneDenied is an ErrAnonymous for a request that a deny rule refuses whoever sends it.
+var ErrEveryoneDenied = fmt.Errorf("%w, and a deny rule matches every caller", ErrAnonymous)
+
 // anonymous returns the error for an anonymous caller whom the policies deny.
-func (v *verdict) anonymous() error {
-	if v.UnknownAddress {
+func (v *verdict) anonymous(r *Request) error {
+	switch {
+	case v.UnknownAddress:
 		return ErrUnknownAddress
+	case slices.ContainsFunc(v.Policies, r.View.Config.Policy.DeniesEveryone):
+		return ErrEveryoneDenied
 	}
 	return ErrAnonymous
 }
