@@ -42,6 +42,11 @@ resource "aws_launch_template" "proxy" {
   }
 
   lifecycle {
+    # The limit is TimeoutStopSec in machines.tf, which is part of the user data. A node needs 20 seconds after stop_delay.
+    precondition {
+      condition     = local.stop_delay_seconds <= 20
+      error_message = "proxy_config.stop_delay is longer than 20s. systemd kills a proxy 40 seconds after telling it to stop, which can interrupt requests and lose audit records. Set stop_delay to at most 20s: the load balancer detects a stopping proxy within 10 seconds."
+    }
     precondition {
       condition     = length(local.unknown_keys.proxy_config) == 0
       error_message = "proxy_config has keys that node.yaml does not have: ${join(", ", local.unknown_keys.proxy_config)}."
@@ -130,12 +135,4 @@ locals {
   stop_delay_seconds = sum(concat([0], [
     for part in regexall("([0-9]*\\.?[0-9]+)(ms|us|ns|[dhms])", local.stop_delay) : part[0] * local.unit_seconds[part[1]]
   ]))
-}
-
-# The limit is TimeoutStopSec in machines.tf, which is part of the user data. A node needs 20 seconds after stop_delay.
-check "stop_delay" {
-  assert {
-    condition     = local.stop_delay_seconds <= 20
-    error_message = "proxy_config.stop_delay is longer than 20s. systemd kills a proxy 40 seconds after telling it to stop, which can interrupt requests and lose audit records. Set stop_delay to at most 20s: the load balancer detects a stopping proxy within 10 seconds."
-  }
 }

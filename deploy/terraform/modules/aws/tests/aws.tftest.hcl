@@ -400,7 +400,7 @@ run "stop_delay_too_long" {
   variables {
     proxy_config = { stop_delay = "30s" }
   }
-  expect_failures = [check.stop_delay]
+  expect_failures = [aws_launch_template.proxy]
 }
 
 run "stop_delay_in_minutes" {
@@ -408,5 +408,5 @@ run "stop_delay_in_minutes" {
   variables {
     proxy_config = { stop_delay = "0.5m" }
   }
-  expect_failures = [check.stop_delay]
+  expect_failures = [aws_launch_template.proxy]
 }
