@@ -220,12 +220,10 @@ func kubernetesModuleCreatesOrJoins(k *harness.KubeCluster) {
 	k.Refuses("terraform plan -no-color", "Set exactly one")
 
 	k.Write("join.txt", kubernetesModuleExample(k.T, 2))
-	plan := k.Does("sed -i '/tls_secrets/r join.txt' main.tf; terraform plan -no-color -out plan")
-	if !strings.Contains(plan, "name and namespace cannot change") {
-		k.T.Errorf("the plan does not warn about the new name: %s", plan)
-	}
+	k.Does("sed -i '/tls_secrets/r join.txt' main.tf")
+	k.Refuses("terraform plan -no-color", "name and namespace cannot change")
 
-	k.Does(`terraform apply -no-color plan
+	k.Does(`terraform apply -no-color -auto-approve -replace=module.eu_west.terraform_data.installed
 		kubectl get statefulset mesh-us -o yaml | grep control.mesh.example.com:7443`)
 	if got := acceptedWorkloads(k); got != "mesh-us" {
 		k.T.Errorf("workloads = %s, want mesh-us", got)

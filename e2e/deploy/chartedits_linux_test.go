@@ -175,6 +175,20 @@ func kubernetesModuleHandlesLaterEdits(k *harness.KubeCluster) {
 
 	k.Write("main.tf", provider+module("eu_west", "wait = false\n"+kubernetesModuleExample(k.T, 4)))
 	wantReplicas(k, "5", scaleTo+"5; "+apply+"; terraform plan -no-color -detailed-exitcode")
+
+	// The second name is unknown in the plan.
+	for _, name := range []string{`"other"`, `"m${substr(uuid(), 0, 8)}"`} {
+		k.Write("main.tf", provider+module("eu_west", "wait = false\nname = "+name))
+		k.Refuses("terraform plan -no-color", "name and namespace cannot change")
+	}
+
+	k.Write("main.tf", provider+module("eu_west", "wait = false\nname = \"other\""))
+	k.Does(apply + " -replace=module.eu_west.terraform_data.installed; helm status other")
+	k.Does("terraform plan -no-color -detailed-exitcode")
+
+	k.Write("main.tf", provider+module("eu_west", "wait = false"))
+	k.Does("terraform destroy -no-color -auto-approve")
+	k.Refuses("helm status other", "not found")
 }
 
 // kubernetesModuleUpgradesChart starts from the released module's state, and follows new chart versions.

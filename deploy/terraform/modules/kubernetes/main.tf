@@ -34,9 +34,30 @@ resource "terraform_data" "installed" {
   }
 }
 
-check "release_is_not_renamed" {
-  assert {
-    condition     = terraform_data.installed.input == "${var.namespace}/${var.name}"
-    error_message = "name and namespace cannot change: this stops all nodes of the release ${terraform_data.installed.input}, and the new pods do not get their volumes. Restore the old values. To move the nodes, add a second module that joins the mesh, and then remove this one. If you did mean to start over, apply with -replace for this module's terraform_data.installed."
+# The timestamps of the plans that first saw the release, and that last changed its name or namespace. They reveal a new
+# value that is unknown in the plan, such as the ID of a new namespace. Terraform would compare such a value only during
+# the apply, after it has uninstalled the release.
+resource "terraform_data" "release" {
+  for_each = toset(["seen", "changed"])
+
+  input            = plantimestamp()
+  triggers_replace = each.key == "changed" ? "${var.namespace}/${var.name}" : null
+
+  lifecycle {
+    ignore_changes       = [input]
+    replace_triggered_by = [terraform_data.installed]
+  }
+}
+
+locals {
+  release_changes = [for key, stamp in terraform_data.release : key if stamp.input == plantimestamp()] == ["changed"]
+}
+
+resource "terraform_data" "checks" {
+  lifecycle {
+    precondition {
+      condition     = local.release_changes ? false : terraform_data.installed.input == "${var.namespace}/${var.name}"
+      error_message = "name and namespace cannot change: this would stop all nodes of the release ${terraform_data.installed.input}, and the new pods would not get their volumes. Restore the old values, which must be known during the plan. To move the nodes, add a second module that joins the mesh, and then remove this one. If you did mean to start over, apply with -replace for this module's terraform_data.installed."
+    }
   }
 }
