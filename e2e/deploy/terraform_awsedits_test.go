@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
@@ -23,8 +24,11 @@ type awsEdit struct {
 	other       string // other blocks of the override file
 
 	warns         string // part of the only warning
-	refused       string // part of an error from modules/mesh
+	loses         string // part of an error that a confirmation lifts; other fields assume the confirmation
+	refused       string // part of an error from modules/mesh that nothing lifts
 	regionRefused string // part of an error from modules/aws
+
+	dismantles bool // the plan deletes a region, so the fields below are not checked
 
 	changes   string   // type of a resource that the plan must change
 	refreshes int      // number of regions whose proxies are replaced one by one
@@ -38,6 +42,31 @@ func (e awsEdit) title() string { return strings.TrimSpace(e.input + " " + e.nam
 func (e awsEdit) override() string {
 	return "module \"mesh\" {\n" + e.module + "\n}\nlocals {\n" + e.locals + "\n}\n" + e.other
 }
+
+var printedConfirmation = regexp.MustCompile(`accept_loss = \{.*\}`)
+
+// confirmed checks that the plan refuses an edit that loses something, and returns the edit with the
+// confirmation that the plan has printed. It returns any other edit as it is.
+func (e awsEdit) confirmed(t *testing.T, plan func(awsEdit) diagnostics) awsEdit {
+	t.Helper()
+	if e.loses == "" {
+		return e
+	}
+
+	found := plan(e)
+	found.want(t, "", e.loses)
+	confirmation := printedConfirmation.FindString(strings.Join(found.errors, "\n"))
+	if confirmation == "" {
+		t.Fatalf("Terraform errors = %q, want one that prints accept_loss", found.errors)
+	}
+
+	e.module += "\n" + confirmation
+	e.loses = ""
+	return e
+}
+
+// Moto forgets some attributes, so a refresh would add changes that are not part of the edit.
+const noRefresh = "-refresh=false"
 
 const (
 	replaceMachines = "until you replace their machines"
@@ -54,21 +83,24 @@ func awsEdits() []awsEdit {
 		otherZone = `local.subnets["us-east-1 other-zone"]`
 		zone      = `local.zones["example.com"]`
 		arm64     = `package = { url = "https://example.com/iapmesh_1.0.0_arm64.deb", sha256 = "11" }`
+		moveTwo   = `us = { control_nodes = { a = ` + sameZone + `, b = ` + sameZone + ` } }`
+		skip      = "skip_plan_checks = true\n"
 	)
+	bothMachines := []string{"us-east-1 aws_instance a", "us-east-1 aws_instance b"}
 	nodeB := []string{"us-east-1 aws_ebs_volume b", "us-east-1 aws_instance b"}
 
 	return []awsEdit{
 		{input: "name", module: `name = "other"`, regionRefused: "name cannot change"},
 		{input: "domain", module: `domain = "other.example.com"`, refused: "domain cannot change"},
 		{input: "zone_id", module: `zone_id = local.zones["mesh.example.com"]`, changes: "aws_route53_record",
-			warns: "can resolve the new zone"},
+			loses: "can resolve the new zone"},
 		{input: "first_region", module: `first_region = "us-east-1"`, changes: "aws_iam_role_policy",
-			warns: "assign the rotation"},
+			loses: "assign the rotation"},
 
 		{input: "regions", name: "add", module: `regions = local.regions`, changes: "aws_instance",
 			opens: "eu-west-1 control tcp/7443 10.3.0.0/16"},
-		{input: "regions", name: "remove the majority", refused: "Only 1 of 3 control nodes",
-			module: `regions = { eu-west-1 = local.regions.eu-west-1 }`},
+		{input: "regions", name: "remove the majority", loses: "Only 1 of 3 control nodes",
+			module: `regions = { eu-west-1 = local.regions.eu-west-1 }`, dismantles: true},
 		{input: "regions.vpc_id", locals: `us = { vpc_id = local.vpcs.spare }`,
 			regionRefused: "add it again"},
 
@@ -76,32 +108,37 @@ func awsEdits() []awsEdit {
 			locals: `us = { control_nodes = { for name in ["a", "b", "c"] : name => ` + nodes + ` } }`},
 		{input: "regions.control_nodes", name: "remove",
 			locals: `us = { control_nodes = { a = ` + nodes + ` } }`,
-			warns:  deleteNodeFirst, destroys: nodeB},
+			loses:  deleteNodeFirst, destroys: nodeB},
 		{input: "regions.control_nodes", name: "rename",
 			locals: `us = { control_nodes = { a = ` + nodes + `, c = ` + nodes + ` } }`,
-			warns:  deleteNodeFirst, destroys: nodeB},
+			loses:  deleteNodeFirst, destroys: nodeB},
 		{input: "regions.control_nodes", name: "move within a zone",
 			destroys: []string{"us-east-1 aws_instance b"},
 			locals:   `us = { control_nodes = { a = ` + nodes + `, b = ` + sameZone + ` } }`},
 		{input: "regions.control_nodes", name: "move to another zone", regionRefused: "EBS cannot attach it",
 			locals: `us = { control_nodes = { a = ` + nodes + `, b = ` + otherZone + ` } }`},
-		{input: "regions.control_nodes", name: "move two", refused: "Only 1 of 3 control nodes",
-			locals: `us = { control_nodes = { a = ` + sameZone + `, b = ` + sameZone + ` } }`},
-		{input: "skip_plan_checks", module: `skip_plan_checks = true`,
-			locals:   `us = { control_nodes = { a = ` + nodes + ` } }`,
-			destroys: nodeB},
+		{input: "regions.control_nodes", name: "move two", loses: "Only 1 of 3 control nodes",
+			locals: moveTwo, destroys: bothMachines},
+
+		{input: "skip_plan_checks", name: "move two", module: skip, locals: moveTwo, destroys: bothMachines},
+		{input: "skip_plan_checks", name: "remove", module: skip, loses: deleteNodeFirst, destroys: nodeB,
+			locals: `us = { control_nodes = { a = ` + nodes + ` } }`},
+		{input: "skip_plan_checks", name: "domain", module: skip + `domain = "other.example.com"`,
+			refused: "domain cannot change"},
+		{input: "accept_loss", name: "without a loss",
+			module: `accept_loss = { "set zone_id to Z1" = "2020-01-01T00:00:00Z" }`},
 
 		{input: "regions.proxies.subnet_ids", locals: `proxies = { subnet_ids = [` + otherZone + `] }`,
 			changes: "aws_autoscaling_group"},
 		{input: "regions.proxies.min", locals: `proxies = { min = 3 }`, changes: "aws_autoscaling_group"},
 		{input: "regions.proxies.min", name: "to zero", locals: `proxies = { min = 0 }`,
-			warns: "its last proxy"},
+			loses: "its last proxy"},
 		{input: "regions.proxies.max", locals: `proxies = { max = 9 }`, changes: "aws_autoscaling_group"},
 
 		{input: "regions.load_balancer.internal", locals: `load_balancer = { internal = true }`,
-			warns: "connect through us-east-1 for", destroys: []string{"us-east-1 aws_lb"},
+			loses: "connect through us-east-1 for", destroys: []string{"us-east-1 aws_lb"},
 			closes: "us-east-1 balancer"},
-		{input: "regions.load_balancer.subnet_ids", warns: "connect through us-east-1 for", refreshes: 1,
+		{input: "regions.load_balancer.subnet_ids", loses: "connect through us-east-1 for", refreshes: 1,
 			locals: `load_balancer = { subnet_ids = [` + balancer + `, ` + otherZone + `] }`},
 		{input: "regions.load_balancer.cidrs", name: "add in front",
 			locals: `load_balancer = { cidrs = [local.home, local.office, local.branch] }`,
@@ -128,7 +165,8 @@ func awsEdits() []awsEdit {
 		{input: "hosts", changes: "aws_route53_record",
 			module: `hosts = { for h in ["apps", "wiki"] : "${h}.example.com" => ` + zone + ` }`},
 		{input: "entrance", module: `entrance = { name = "in.example.com", zone_id = ` + zone + ` }`,
-			warns: "Keep the old name in hosts"},
+			loses: "Keep the old name in hosts"},
+		{input: "entrance", name: "remove", module: `entrance = null`, loses: "Keep the old name in hosts"},
 		{input: "devices", module: `devices = true`, refreshes: 2,
 			opens: "eu-west-1 balancer tcp/8444 192.0.2.0/24"},
 		{input: "console", module: `console = null`, warns: replaceMachines, closes: "tcp/8443"},
@@ -146,11 +184,13 @@ func awsEdits() []awsEdit {
 			warns: replaceMachines, refreshes: 2},
 		{input: "disk_gb", name: "larger", module: `disk_gb = 200`, changes: "aws_ebs_volume",
 			warns: "once you replace their machines"},
-		{input: "disk_gb", name: "smaller", module: `disk_gb = 20`, warns: "EBS cannot shrink a disk"},
+		{input: "disk_gb", name: "smaller", module: `disk_gb = 20`, refused: "EBS cannot shrink a disk"},
 
 		{input: "control_config", module: `control_config = { log = { level = "debug" } }`,
 			warns: replaceMachines},
 		{input: "proxy_config", module: `proxy_config = { log = { level = "debug" } }`, refreshes: 2},
+		{input: "proxy_config", name: "long stop_delay", module: `proxy_config = { stop_delay = "21s" }`,
+			regionRefused: "stop_delay is longer than 20s"},
 		{input: "dns_challenge_zones", module: `dns_challenge_zones = { "example.com" = "Z1" }`,
 			changes: "aws_iam_role_policy", warns: replaceMachines},
 		{input: "audit_bucket_access", module: `audit_bucket_access = true`, changes: "aws_iam_role_policy"},
@@ -212,42 +252,165 @@ const fixedAWSNetwork = `locals {
   }
 }`
 
-// TestAWSModuleWarnsOfOrRefusesRiskyEdits checks the warnings and errors of modules/mesh, which need no
-// provider. TestReleaseEditsAWSMeshAfterModuleUpgrade checks the whole plan for the same edits.
+// meshChecks is testdata/aws-edits.tf with only the checks of modules/mesh, which need no provider.
+type meshChecks struct{ tf *terraform }
+
+// newMeshChecks applies the mesh with the modules of a source tree.
+func newMeshChecks(t *testing.T, source string) meshChecks {
+	t.Helper()
+	m := meshChecks{inModule(t, "mesh")}
+	m.tf.dir = t.TempDir()
+	must.Do(t, harness.Exec("cp", "testdata/aws-edits.tf", m.tf.dir))
+	harness.WriteFile(t, filepath.Join(m.tf.dir, "network.tf"), fixedAWSNetwork)
+
+	m.useModules(t, source)
+	m.apply(t, awsEdit{})
+	return m
+}
+
+func (m meshChecks) useModules(t *testing.T, source string) {
+	t.Helper()
+	modules := filepath.Join(m.tf.dir, "modules")
+	must.Do(t, os.RemoveAll(modules))
+	copyModules(t, source, modules)
+	for _, file := range []string{"main.tf", "outputs.tf", "versions.tf"} {
+		harness.WriteFile(t, filepath.Join(modules, "mesh", file), "")
+	}
+	m.tf.run("init")
+}
+
+// run runs a Terraform command with an edit, and returns its diagnostics.
+func (m meshChecks) run(t *testing.T, edit awsEdit, args ...string) diagnostics {
+	t.Helper()
+	harness.WriteFile(t, filepath.Join(m.tf.dir, "override.tf"), edit.override())
+	out, _ := m.tf.try(append(args, "-json")...)
+	return diagnosticsIn(t, []byte(out))
+}
+
+// confirm returns the edit with the confirmation that it needs.
+func (m meshChecks) confirm(t *testing.T, edit awsEdit) awsEdit {
+	t.Helper()
+	return edit.confirmed(t, func(e awsEdit) diagnostics { return m.run(t, e, "plan", noRefresh) })
+}
+
+// plan checks the plan for an edit, both before and after any confirmation.
+func (m meshChecks) plan(t *testing.T, edit awsEdit) {
+	t.Helper()
+	m.run(t, m.confirm(t, edit), "plan", noRefresh).want(t, edit.warns, edit.refused)
+}
+
+// apply confirms and applies an edit, and returns the edit with its confirmation.
+func (m meshChecks) apply(t *testing.T, edit awsEdit, flags ...string) awsEdit {
+	t.Helper()
+	edit = m.confirm(t, edit)
+	m.run(t, edit, append([]string{"apply", "-auto-approve"}, flags...)...).want(t, edit.warns, "")
+	awaitNextSecond(t)
+	return edit
+}
+
+// TestAWSModuleWarnsOfOrRefusesRiskyEdits checks the warnings and errors of modules/mesh.
+// TestReleaseEditsAWSMeshAfterModuleUpgrade checks the whole plan for the same edits.
 func TestAWSModuleWarnsOfOrRefusesRiskyEdits(t *testing.T) {
 	t.Parallel()
-	tf := inModule(t, "mesh")
-	tf.dir = t.TempDir()
-	copyModules(t, "..", filepath.Join(tf.dir, "modules"))
-	for _, file := range []string{"main.tf", "outputs.tf", "versions.tf"} {
-		harness.WriteFile(t, filepath.Join(tf.dir, "modules/mesh", file), "")
-	}
-	must.Do(t, harness.Exec("cp", "testdata/aws-edits.tf", tf.dir))
-	harness.WriteFile(t, filepath.Join(tf.dir, "network.tf"), fixedAWSNetwork)
-
-	run := func(t *testing.T, edit awsEdit, args ...string) {
-		t.Helper()
-		harness.WriteFile(t, filepath.Join(tf.dir, "override.tf"), edit.override())
-		out, _ := tf.try(append(args, "-json")...)
-		diagnosticsIn(t, []byte(out)).want(t, edit.warns, edit.refused)
-	}
-
-	tf.run("init")
-	run(t, awsEdit{}, "apply", "-auto-approve")
-	awaitNextSecond(t)
+	m := newMeshChecks(t, "..")
 
 	for _, edit := range awsEdits() {
 		if edit.regionRefused == "" {
-			t.Run(edit.title(), func(t *testing.T) { run(t, edit, "plan", "-refresh=false") })
+			t.Run(edit.title(), func(t *testing.T) { m.plan(t, edit) })
 		}
 	}
 
 	t.Run("a warning is not repeated", func(t *testing.T) {
-		resize := awsEdit{module: `instance_type = "m6i.large"`, warns: replaceMachines}
-		run(t, resize, "apply", "-auto-approve")
-		awaitNextSecond(t)
-		run(t, awsEdit{module: resize.module}, "plan")
+		resize := m.apply(t, awsEdit{module: `instance_type = "m6i.large"`, warns: replaceMachines})
+		m.plan(t, awsEdit{module: resize.module})
 	})
+}
+
+func TestAWSConfirmationCoversOneEditForOneDay(t *testing.T) {
+	t.Parallel()
+	m := newMeshChecks(t, "..")
+	withNodes := func(names string) awsEdit {
+		return awsEdit{locals: `us = { control_nodes = { for n in split("", "` + names +
+			`") : n => local.subnets["us-east-1 nodes"] } }`}
+	}
+	m.apply(t, withNodes("abcd"))
+
+	removal := withNodes("ab")
+	removal.loses = deleteNodeFirst
+	removal = m.confirm(t, removal)
+	for name, expiry := range map[string]string{
+		"expired":               time.Now().Add(-time.Minute).Format(time.RFC3339),
+		"too far in the future": time.Now().Add(25 * time.Hour).Format(time.RFC3339),
+		"not a time":            "true",
+	} {
+		t.Run(name, func(t *testing.T) {
+			edit := removal
+			edit.module = regexp.MustCompile(`\d{4}-[^"]+Z`).ReplaceAllString(edit.module, expiry)
+			edit.refused = "has expired, or is not a time within the next 24 hours"
+			m.plan(t, edit)
+		})
+	}
+
+	// The confirmation covers neither a different removal, nor the next removal after it was applied.
+	for _, names := range []string{"ac", "a"} {
+		other := withNodes(names)
+		other.module = removal.module
+		other.refused = deleteNodeFirst
+		m.plan(t, other)
+		m.apply(t, removal)
+	}
+
+	zone := m.apply(t, awsEdit{module: `zone_id = "Z8"`, loses: "A new zone_id"})
+	m.plan(t, awsEdit{module: strings.Replace(zone.module, `"Z8"`, `"Z9"`, 1), refused: "A new zone_id"})
+	m.tf.run("destroy -auto-approve")
+}
+
+// Terraform postpones a check to the apply if the check uses an unknown value, and hides its message if the
+// message has a sensitive value.
+func TestAWSModuleRefusesLossesWithUnknownOrSensitiveValues(t *testing.T) {
+	t.Parallel()
+	m := newMeshChecks(t, "..")
+	const (
+		unknown = "terraform_data.vpn.output"
+		newVPN  = `resource "terraform_data" "vpn" { input = "1" }`
+	)
+
+	for name, edit := range map[string]awsEdit{
+		"sensitive zone_id": {module: `zone_id = sensitive("Z9")`, loses: "set zone_id to Z9"},
+		"domain":            {module: "domain = " + unknown, refused: "domain cannot change"},
+		"entrance": {module: `entrance = { name = "sites.example.com", zone_id = ` + unknown + ` }`,
+			loses: "change entrance"},
+		"load_balancer": {locals: `load_balancer = { subnet_ids = [` + unknown + `] }`,
+			loses: "change load_balancer of us-east-1"},
+		"proxies.min": {locals: `proxies = { min = ` + unknown + ` }`, loses: "change proxies.min"},
+		"control_nodes": {locals: `us = { control_nodes = { a = ` + unknown + `, b = ` + unknown + ` } }`,
+			loses: "Only 1 of 3 control nodes"},
+		"disk_gb": {module: "disk_gb = 99 + " + unknown, warns: "larger disk_gb"},
+	} {
+		edit.other = newVPN
+		t.Run(name, func(t *testing.T) { m.plan(t, edit) })
+	}
+
+	// The confirmation must still hold during the apply, when the value is known.
+	m.apply(t, awsEdit{module: "zone_id = " + unknown, other: newVPN, loses: "change zone_id"})
+}
+
+func TestAWSModuleRefusesDiskSmallerThanLastApplied(t *testing.T) {
+	t.Parallel()
+	m := newMeshChecks(t, filepath.Join(filepath.Dir(harness.Released(t)), "../src"))
+
+	t.Log("an upgrade of the module refuses nothing")
+	m.useModules(t, "..")
+	m.run(t, awsEdit{}, "plan", "-refresh-only").want(t, "", "")
+	m.apply(t, awsEdit{})
+
+	m.apply(t, awsEdit{module: "disk_gb = 200", warns: "larger disk_gb"})
+	m.plan(t, awsEdit{module: "disk_gb = 100", refused: "from 200 to 100"})
+	m.plan(t, awsEdit{module: "disk_gb = 256", warns: "larger disk_gb"})
+
+	t.Log("the user can take back a size that AWS has rejected")
+	m.apply(t, awsEdit{warns: "larger disk_gb"}, `-replace=module.mesh.terraform_data.fact["known disk_gb"]`)
+	m.plan(t, awsEdit{module: "disk_gb = 49", refused: "from 50 to 49"})
 }
 
 // diagnostics has the details of a Terraform command's warnings and errors.

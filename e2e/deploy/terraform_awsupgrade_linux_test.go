@@ -11,9 +11,6 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 )
 
-// Moto forgets some attributes, so a refresh would add changes that are not part of the edit.
-const noRefresh = "-refresh=false"
-
 const usEast = `module.mesh.module.region["us-east-1"].`
 
 // TestReleaseEditsAWSMeshAfterModuleUpgrade creates a mesh with release 0.7, upgrades the module, plans every row of
@@ -32,9 +29,9 @@ func TestReleaseEditsAWSMeshAfterModuleUpgrade(t *testing.T) {
 	}
 	for _, edit := range awsEdits() {
 		t.Run("plan "+edit.title(), func(t *testing.T) {
-			plan, found := a.plan(t, edit.override(), noRefresh)
+			plan, found := a.plan(t, a.confirm(t, edit).override(), noRefresh)
 			found.want(t, edit.warns, edit.refused+edit.regionRefused)
-			if plan != nil {
+			if plan != nil && !edit.dismantles {
 				plan.check(t, edit)
 			}
 		})
@@ -48,10 +45,19 @@ func TestReleaseEditsAWSMeshAfterModuleUpgrade(t *testing.T) {
 		t.Run("apply region removal", func(t *testing.T) { a.testRegionRemoval(t, applied) })
 }
 
-// applyEdit plans and applies an edit that must succeed.
+// confirm returns the edit with the confirmation that it needs.
+func (a *motoAccount) confirm(t *testing.T, edit awsEdit) awsEdit {
+	t.Helper()
+	return edit.confirmed(t, func(e awsEdit) diagnostics {
+		_, found := a.plan(t, e.override(), noRefresh)
+		return found
+	})
+}
+
+// applyEdit confirms, plans and applies an edit that must succeed.
 func (a *motoAccount) applyEdit(t *testing.T, edit awsEdit, flags ...string) (awsPlan, []awsCall) {
 	t.Helper()
-	plan, found := a.plan(t, edit.override(), append(flags, noRefresh)...)
+	plan, found := a.plan(t, a.confirm(t, edit).override(), append(flags, noRefresh)...)
 	found.want(t, edit.warns, "")
 
 	calls, found := a.apply(t)
@@ -196,11 +202,11 @@ func (a *motoAccount) testRegionRemoval(t *testing.T, applied awsEdit) {
 	a.forgetInterface(t, `module.mesh.module.region["eu-west-1"].aws_network_interface.control["a"]`)
 
 	applied.module += "first_region = \"us-east-1\"\n"
-	applied.warns = "assign the rotation"
+	applied.loses = "assign the rotation"
 	_, calls := a.applyEdit(t, applied)
 
 	applied.module += `regions = { us-east-1 = merge(local.regions.us-east-1, local.us) }`
-	applied.warns = deleteNodeFirst
+	applied.loses = deleteNodeFirst
 	plan, moreCalls := a.applyEdit(t, applied)
 	wantCalls(t, append(calls, moreCalls...), 0, "RemoveRegionsFromReplication", "ReplicateSecretToRegions",
 		"DeleteSecret", "StartInstanceRefresh")

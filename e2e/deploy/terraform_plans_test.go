@@ -114,11 +114,14 @@ func TestReleaseKeepsControlQuorumInAWS(t *testing.T) {
 	tf.run("apply -auto-approve")
 	awaitNextSecond(t)
 
-	tf.refuses("plan -var=domain=other.example.com", "Only 0 of 3 control nodes")
-	set(`a = "1", b = "2", d = "4", e = "5", f = "6"`)
+	tf.refuses("plan -var=domain=other.example.com", "domain cannot change")
+	set(`a = "1", b = "2", c = "9", d = "4", e = "5"`)
 	tf.run("plan")
 
-	set(`a = "1", b = "9"`)
+	set(`a = "1", b = "2", d = "4", e = "5", f = "6"`)
+	tf.refuses("plan -var=skip_plan_checks=true", "delete 1 of 3 control disks")
+
+	set(`a = "1", b = "9", c = "9"`)
 	tf.refuses("plan", "Only 1 of 3 control nodes")
 	tf.run("plan -var=skip_plan_checks=true")
 

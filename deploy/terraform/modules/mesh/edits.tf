@@ -1,5 +1,4 @@
-# Warnings about edits that interrupt access, or that need further steps. Each warning appears only in the plan and the
-# apply that make the edit. control.tf explains how a plan detects a change.
+# Finds the inputs that a plan changes. control.tf explains how a plan detects a change.
 
 locals {
   # Control nodes ignore these inputs until their machines are replaced.
@@ -13,6 +12,7 @@ locals {
   }
   inputs = merge(local.machine_inputs, {
     disk_gb      = var.disk_gb
+    domain       = var.domain
     entrance     = var.entrance
     has_entrance = var.entrance != null
     first_region = var.first_region
@@ -28,10 +28,27 @@ locals {
     has_zero_minimum = tonumber(merge({ min = null }, region.proxies).min) == 0
   } }
 
+  # Terraform postpones a check to the apply if it uses a value that is unknown in the plan, such as the ID of a new
+  # zone, and the apply would already delete resources. Checks therefore use these values only if local.known says so.
+  maybe_unknown = {
+    balancers    = values(local.region_inputs)[*].balancer
+    disk_gb      = var.disk_gb
+    entrance     = var.entrance
+    first_region = var.first_region
+    minimums     = values(local.region_inputs)[*].has_zero_minimum
+    subnets      = local.control_nodes
+    zone_id      = var.zone_id
+  }
+  # The fact's value is always "" once it is known, so the fact changes only in a plan where the value is unknown. It is
+  # also new in a state from release 0.8, and so tells whether the state has the bits of disk_gb.
+  known_facts = { for name, value in local.maybe_unknown : "known ${name}" => substr(sha1(jsonencode(value)), 0, 0) }
+  known       = { for name in keys(local.maybe_unknown) : name => local.as_before["known ${name}"] }
+
   # A fact that is new looks like a fact that has changed. The facts whose value is true tell them apart: they record
   # that the module already tracked the inputs, the region or the node.
   edit_facts = merge(
     { inputs = true },
+    local.known_facts,
     { for name, value in local.inputs : "input ${name}" => jsonencode(value) },
     { for region in keys(var.regions) : "region ${region}" => true },
     merge([for region, inputs in local.region_inputs : { for name, value in inputs : "input ${name} in ${region}" => jsonencode(value) }]...),
@@ -46,57 +63,4 @@ locals {
     [for name in keys(local.machine_inputs) : name if local.edited[name]],
     [for region in local.edited_regions.ami_id : "image in ${region}" if length(local.control_nodes[region]) > 0],
   )
-
-  controls_remaining = length([for key in keys(local.places) : key if local.as_before[key] || local.as_before["node ${key}"]])
-}
-
-check "control_machines" {
-  assert {
-    condition     = length(local.edited_machine_inputs) == 0
-    error_message = "Control nodes keep their current ${join(", ", local.edited_machine_inputs)} until you replace their machines, because updating all of them at once would lose the quorum. After this apply, run terraform apply -replace for one aws_instance.control at a time. See \"Replace a control node's machine\" in the module's README."
-  }
-  assert {
-    condition     = !local.edited.disk_gb
-    error_message = "Control nodes use a larger disk_gb only once you replace their machines, one at a time. See \"Replace a control node's machine\" in the module's README. EBS cannot shrink a disk, so do not apply a smaller value: to store less, set control_config.audit.keep_bytes."
-  }
-}
-
-check "removed_control_nodes" {
-  assert {
-    condition     = var.skip_plan_checks || !local.as_before["applied"] || local.controls_remaining >= local.controls_before
-    error_message = "This apply deletes the disk of each removed or renamed control node, including its audit log. Unless you have done so, first run iapmesh delete node, which removes the node's vote and checks that its audit records have another copy. See \"Remove or move control nodes\" in the module's README."
-  }
-}
-
-check "first_region" {
-  assert {
-    condition     = !local.edited.first_region
-    error_message = "Only control nodes in the new first_region may store the proxies' key, so its weekly rotation stops, and new proxies cannot join once the key expires. After this apply, replace the machine of a control node in that region, and assign the rotation to that node. See \"Remove a region\" in the module's README."
-  }
-}
-
-check "leave_after" {
-  assert {
-    condition     = !local.edited.leave_after
-    error_message = "leave_after applies only when the mesh is created, because it is a property of the proxies' key. See \"Replace proxies\" in the module's README for how to remove an unreachable proxy sooner."
-  }
-}
-
-check "connectivity" {
-  assert {
-    condition     = !local.edited.zone_id
-    error_message = "A new zone_id deletes the control nodes' DNS records and creates them in the new zone. Nodes cannot reconnect until those names resolve again, so the mesh can lose its quorum. Before you apply, make sure that every VPC and administrator can resolve the new zone, and restart no node until iapmesh status is healthy."
-  }
-  assert {
-    condition     = length(local.edited_regions.balancer) == 0
-    error_message = "Users and sites may be unable to connect through ${join(", ", local.edited_regions.balancer)} for several minutes. Changing load_balancer.internal replaces the load balancer, and proxies accept traffic from a new load balancer subnet only after they are replaced. Change one region at a time, or use a maintenance window."
-  }
-  assert {
-    condition     = !local.edited.entrance || (local.edited.has_entrance && var.entrance != null)
-    error_message = "Sites that still use the previous entrance cannot reconnect once its DNS record is gone. Keep the old name in hosts until Settings and every site's node.yaml have the new name. See \"Sites behind NAT\" in the module's README."
-  }
-  assert {
-    condition     = !anytrue([for region in local.edited_regions.has_zero_minimum : local.region_inputs[region].has_zero_minimum])
-    error_message = "With proxies.min = 0, a region can lose its last proxy, and routes whose upstreams only that region can reach then fail. Keep at least one proxy, or move those routes first."
-  }
 }

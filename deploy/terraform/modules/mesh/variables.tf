@@ -115,6 +115,7 @@ variable "disk_gb" {
   description = "Disk size of each control node, in GB. When the audit log fills half of the disk, the oldest records are deleted. A disk cannot shrink, and a control node uses a larger disk once you replace its machine."
   type        = number
   default     = 50
+  nullable    = false
 }
 
 variable "ssh_keys" {
@@ -173,8 +174,15 @@ variable "permissions_boundary" {
   default     = null
 }
 
+variable "accept_loss" {
+  description = "Confirms edits that can lose the quorum, data or access: the time at which each confirmation expires, by the name of the loss. A refused plan prints the value. See docs/deploying.md#confirm-a-loss."
+  type        = map(string)
+  default     = {}
+  nullable    = false
+}
+
 variable "skip_plan_checks" {
-  description = "Whether to allow removing or moving at least half of the control nodes in one apply. Use only for nodes that have already left the mesh."
+  description = "Set this if another module provides control nodes of the same mesh. The plan then does not require that a majority of this module's control nodes stays in place. All other checks still apply."
   type        = bool
   default     = false
 }
