@@ -63,6 +63,51 @@ func TestTutorialCommandsMatchDocumentedOutput(t *testing.T) {
 	}
 }
 
+// TestReadmeDeploysJoinsAndQueries pastes the three steps of README.md into the same kind of shell.
+func TestReadmeDeploysJoinsAndQueries(t *testing.T) {
+	t.Parallel()
+	_, section, _ := strings.Cut(string(must.Get(os.ReadFile("../README.md"))), "## Deploy, join and query\n")
+	section, _, _ = strings.Cut(section, "\n## ")
+	steps := tutorialStep.FindAllStringSubmatch(section, -1)
+	cleanUp := regexp.MustCompile("To clean up[^`]*`([^`]+)`").FindStringSubmatch(section)
+	if len(steps) != 3 || strings.Count(section, "```") != 6 || cleanUp == nil {
+		t.Fatalf("want three sh blocks and a command to clean up in the section:\n%s", section)
+	}
+
+	host, checkout := terraformHost(t), tutorialCheckout(t)
+	must.Do(t, harness.Exec("install", "-m", "644", "../.gitignore", checkout))
+	paste := unprivilegedShell(t, host, checkout)
+	run := func(commands string) string {
+		t.Helper()
+		out := paste(commands + "\n")
+		if strings.Contains(out, commandFailed) {
+			t.Fatalf("%s\nprinted:\n%s", commands, out)
+		}
+		return out
+	}
+
+	// The checkout is also the shell's home, where Terraform keeps files.
+	run("mkdir .git .git/home; export HOME=$PWD/.git/home; git init -q")
+	const status = `git -C "$HOME/../.." status --porcelain --untracked-files=all`
+	before := run(status)
+
+	for _, step := range steps {
+		run(step[2])
+	}
+	harness.Eventually(t, harness.DoneWithin, "the status lists the new node as live", func() error {
+		const isLive = `| jq '.status.nodes[] | select(.node.name == "eu-north-1").live'`
+		return harness.Contains(run(strings.TrimSpace(steps[2][2])+isLive), "true")
+	})
+	if diff := cmp.Diff(before, run(status)); diff != "" {
+		t.Errorf("git status (-before +after the steps):\n%s", diff)
+	}
+
+	run(cleanUp[1])
+	if running := processesOn(t, host); len(running) != 1 {
+		t.Errorf("processes after the clean-up = %v, want only the shell", running)
+	}
+}
+
 // tutorialCheckout returns a directory owned by the user nobody, with the parts of a built checkout that
 // the tutorial needs. Programs are copied to tools/, because the originals may be in root's home.
 func tutorialCheckout(t *testing.T) string {
