@@ -43,7 +43,7 @@ func (e awsEdit) override() string {
 	return "module \"mesh\" {\n" + e.module + "\n}\nlocals {\n" + e.locals + "\n}\n" + e.other
 }
 
-var printedConfirmation = regexp.MustCompile(`accept_loss = \{.*\}`)
+var printedConfirmation = regexp.MustCompile(`accept_loss = \{ ".*?Z" \}`)
 
 // confirmed checks that the plan refuses an edit that loses something, and returns the edit with the
 // confirmation that the plan has printed. It returns any other edit as it is.

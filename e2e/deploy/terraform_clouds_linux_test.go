@@ -122,11 +122,11 @@ func (r *cloudRun) testRefusedEdits(t *testing.T) {
 	refuses("A new name would replace")
 	if r.name != "aws" { // in the other clouds the name is more than a tag, so the hosts module also refuses the change
 		r.vars.Name = "renamed"
-		refuses("replaces the machines of half or more", "-target=module.mesh")
+		refuses("replaces the machines of these control nodes", "-target=module.mesh")
 	}
 	r.vars.Domain = "apps.example.org"
 	refuses("dns_zone")
-	refuses("would lose its quorum",
+	refuses("could lose its quorum",
 		"-replace="+r.machineIn(r.regions[0]), "-replace="+r.machineIn(r.regions[1]))
 
 	if r.name == "aws" {
@@ -198,12 +198,20 @@ func (r *cloudRun) testResize(t *testing.T) {
 }
 
 func (r *cloudRun) testAdministrators(t *testing.T) {
-	for _, cidrs := range [][]string{{"198.51.100.7/32", "192.0.2.0/24"}, {"198.51.100.7/32"}} {
-		r.vars.CIDRs = cidrs
+	edit := func() {
+		t.Helper()
 		changes, _ := r.edit(t)
 		r.wantOnlyUpdates(t, changes, r.firewall)
 		r.verify(t)
 	}
+	r.vars.CIDRs = []string{"198.51.100.7/32", "192.0.2.0/24"}
+	edit()
+
+	r.vars.CIDRs = []string{"198.51.100.7/32"}
+	_, found := r.plan(t, noRefresh)
+	found.want(t, "", "removes a network from admin_cidrs")
+	r.write(t, confirmationFile, printedConfirmation.FindString(strings.Join(found.errors, "\n")))
+	edit()
 	r.wantRevokedOnly(t, "192.0.2.0/24")
 }
 

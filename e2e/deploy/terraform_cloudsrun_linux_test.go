@@ -109,7 +109,8 @@ func (r *cloudRun) withoutAccess(t *testing.T) {
 		  demo_host    = "demo.${var.domain}"
 		}
 		resource "terraform_data" "ready" { input = local.dns_record }`)
-	r.write(t, "access_override.tf", `data "iapmesh_nodes" "now" { count = 0 }`)
+	r.write(t, "access_override.tf", `data "iapmesh_disruption" "now" { count = 0 }`)
+	r.write(t, "resize.sh", "")
 }
 
 func (r *cloudRun) path(name string) string { return filepath.Join(r.dir, name) }

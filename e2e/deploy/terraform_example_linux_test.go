@@ -99,7 +99,7 @@ func TestReleaseRunsCloudExample(t *testing.T) {
 	t.Log("a plan that replaces all machines is refused")
 	e.fails(`terraform apply -replace='terraform_data.machine["eu-west-1"]' \
 		-replace='terraform_data.machine["us-east-1"]' -replace='terraform_data.machine["ap-south-1"]'`,
-		"the mesh would lose its quorum")
+		"the mesh could lose its quorum")
 	e.wantEmptyPlan()
 
 	t.Log("resizing a machine is refused while another node is down, and succeeds afterwards")
@@ -107,7 +107,14 @@ func TestReleaseRunsCloudExample(t *testing.T) {
 	oldBoot := e.machineAt(usAddress).run(printBoot)
 	e.set("regions", map[string]string{"eu-west-1": "t3.small", "us-east-1": "large",
 		"ap-south-1": "t3.small"})
-	e.whileNodeIsDown(apAddress, func() { e.fails("terraform apply", "while the nodes in ap-south-1 are down") })
+	e.run("terraform plan -out=resize.tfplan")
+	e.whileNodeIsDown(apAddress, func() {
+		e.fails("terraform apply", "these control nodes are down: ap-south-1")
+		e.fails("terraform apply resize.tfplan", "The machine in us-east-1 keeps its size")
+	})
+	if e.machineAt(usAddress).run(printBoot) != oldBoot {
+		t.Error("us-east-1 has rebooted, want the refused resize to leave it running")
+	}
 	e.run("terraform apply")
 	e.wantDemo("bob", usAddress)
 	resized := e.wantNodes("ap-south-1", "eu-west-1", "office-1", "us-east-1")["us-east-1"]
@@ -135,6 +142,11 @@ func TestReleaseRunsCloudExample(t *testing.T) {
 	e.fails("terraform apply -replace=module.mesh.terraform_data.rollout",
 		apAddress+" no longer has the host key of its first login")
 	ap.run("mv /keys/* /etc/ssh; systemctl restart ssh")
+
+	t.Log("destroying one machine with -target is refused, and keeps the routes and DNS")
+	e.fails(`terraform destroy -target='terraform_data.machine["eu-west-1"]'`, "IAPMESH_DESTROY=apps.example.com")
+	e.wantDemo("bob", euAddress, usAddress, apAddress)
+	e.wantWiki()
 
 	t.Log("destroy the deployment")
 	e.destroy()
@@ -182,12 +194,12 @@ func TestReleaseRepairsCloudExampleAfterInterruptedApply(t *testing.T) {
 
 	t.Log("move to a new domain, and back")
 	must.Do(t, e.provider.AllowRedirect("https://auth.new.example.com/.iapmesh/callback"))
-	e.run("terraform apply -var domain=new.example.com")
+	e.confirms("terraform apply -var domain=new.example.com")
 	_, page, err := e.signIn("ana", "https://demo.new.example.com/", "")
 	if !strings.Contains(page, "Hello") {
 		t.Errorf("sign in at the new domain: got page %.300q and error %v, want the demo page", page, err)
 	}
-	e.run("terraform apply")
+	e.confirms("terraform apply")
 
 	t.Log("renew the administrator's profile, and then recover from losing it")
 	e.rememberProfileKey()
@@ -310,6 +322,13 @@ func (e *cloudExample) fails(command, want string) {
 	if out := e.run("! " + command); !strings.Contains(strings.Join(strings.Fields(out), " "), want) {
 		e.t.Fatalf("%s failed without saying %q:\n%s", command, want, harness.Tail(out, 60))
 	}
+}
+
+// confirms runs a command that must be refused, and repeats it with the confirmation that it has printed.
+func (e *cloudExample) confirms(command string) {
+	e.t.Helper()
+	e.write(confirmationFile, printedConfirmation.FindString(e.run("! "+command)))
+	e.run(command)
 }
 
 // interrupt presses Ctrl-C as soon as the script has printed marker.
@@ -565,7 +584,7 @@ func (e *cloudExample) applyFromCI() {
 func (e *cloudExample) destroy() {
 	e.t.Helper()
 	e.rememberProfileKey()
-	e.run("terraform destroy")
+	e.run(e.guide("Destroy the deployment", "sh", 0))
 
 	if left := e.does("terraform state list"); left != "" {
 		e.t.Errorf("resources in the Terraform state after destroy:\n%s\nwant none", left)

@@ -45,6 +45,7 @@ func newExampleWithoutMachines(t *testing.T) *terraform {
 			[ "$1" != save_host_key ] ||
 			{ mkdir -p "${KEY_FILE%/*}"; echo "ssh-ed25519 AAAA$RANDOM" >"$KEY_FILE"; }`,
 		"wait.sh":           "",
+		"resize.sh":         `[ "${FAILING:-}" != "resize $NODE" ]`,
 		"iapmesh_amd64.deb": "",
 		"iapmesh_arm64.deb": "",
 		"terraform.tfvars":  exampleSnippet(t, "Deploy", "hcl", 0),
@@ -60,6 +61,7 @@ func newExampleWithoutMachines(t *testing.T) *terraform {
 type exampleEdit struct {
 	name, variables, flags string
 	stops, warns           string // part of the expected error or warning; if both are empty, the plan must succeed without a warning
+	loses                  string // part of an error that its confirmation must lift
 }
 
 func (e exampleEdit) check(t *testing.T, deployed *terraform) {
@@ -73,6 +75,9 @@ func (e exampleEdit) check(t *testing.T, deployed *terraform) {
 	if e.stops != "" {
 		tf.refuses(command, e.stops)
 		return
+	}
+	if e.loses != "" {
+		harness.WriteFile(t, variables, e.variables+"\n"+tf.wantLoss(command, e.loses))
 	}
 
 	out, err := tf.try(strings.Fields(command)...)
@@ -122,8 +127,8 @@ func TestTerraformCloudExampleValidatesVariables(t *testing.T) {
 	}
 }
 
-// TestTerraformCloudExampleRejectsOrWarnsOfUnsafeEdits checks that an edit is safe, or else that the plan stops or warns.
-func TestTerraformCloudExampleRejectsOrWarnsOfUnsafeEdits(t *testing.T) {
+// TestTerraformCloudExampleRefusesUnsafeEdits checks that an edit is safe, or else that the plan fails.
+func TestTerraformCloudExampleRefusesUnsafeEdits(t *testing.T) {
 	t.Parallel()
 	tf := newExampleWithoutMachines(t)
 
@@ -131,7 +136,7 @@ func TestTerraformCloudExampleRejectsOrWarnsOfUnsafeEdits(t *testing.T) {
 	access := filepath.Join(tf.dir, "access.tf")
 	resources := regexp.MustCompile(`(?ms)^resource "iapmesh_.*?^}$|iapmesh_config\.mesh\.resources, `)
 	harness.WriteFile(t, access, resources.ReplaceAllString(string(must.Get(os.ReadFile(access))), ""))
-	harness.WriteFile(t, filepath.Join(tf.dir, "override.tf"), `data "iapmesh_nodes" "now" { count = 0 }`)
+	harness.WriteFile(t, filepath.Join(tf.dir, "override.tf"), `data "iapmesh_disruption" "now" { count = 0 }`)
 	tf.run("apply -auto-approve")
 	awaitNextSecond(t)
 
@@ -149,13 +154,23 @@ func TestTerraformCloudExampleRejectsOrWarnsOfUnsafeEdits(t *testing.T) {
 	const largeEU, largeUS, sa = `eu-west-1 = "large"`, `us-east-1 = "large"`, `sa-east-1 = "large"`
 	const replaceUS = `-replace=terraform_data.machine["us-east-1"]`
 
+	// A saved plan asks the mesh again before it resizes a machine. A refusal must not count as a resize.
+	harness.WriteFile(t, filepath.Join(tf.dir, "resize.tfvars"), regions(largeEU, us, ap))
+	tf.run("plan -var-file=resize.tfvars -out=resize.tfplan")
+	const showSize = `state show terraform_data.size["eu-west-1"]`
+	refused.env = append(slices.Clone(tf.env), "FAILING=resize eu-west-1")
+	refused.refuses("apply resize.tfplan", "provisioner error")
+	tf.run(showSize, `"t3.small"`)
+	awaitNextSecond(t)
+	exampleEdit{variables: regions(eu, largeUS, ap)}.check(t, tf)
+	tf.run("apply -auto-approve")
+	awaitNextSecond(t)
+
 	for _, edit := range []exampleEdit{
 		{name: "nothing", flags: "-detailed-exitcode"},
 		{name: "resize one machine", variables: regions(largeEU, us, ap)},
 		{name: "resize two machines", variables: regions(largeEU, largeUS, ap),
-			stops: "one region at a time"},
-		{name: "skip the checks", variables: regions(largeEU, largeUS, ap),
-			flags: "-var=skip_plan_checks=true"},
+			loses: "one region at a time"},
 		{name: "replace one machine", flags: replaceUS},
 		{name: "resize one machine and replace another", variables: regions(largeEU, us, ap),
 			flags: replaceUS, stops: "stops the machines in eu-west-1, us-east-1"},
@@ -165,7 +180,11 @@ func TestTerraformCloudExampleRejectsOrWarnsOfUnsafeEdits(t *testing.T) {
 			stops: "one region at a time"},
 		{name: "move two regions", variables: regions(eu, `us-west-1 = "s"`, sa), stops: "fewer than two"},
 		{name: "a new domain", variables: `domain = "new.example.com"`,
-			warns: "register https://auth.new.example.com/.iapmesh/callback"},
+			loses: "register https://auth.new.example.com/.iapmesh/callback"},
+		{name: "a second network for administrators",
+			variables: `admin_cidrs = ["198.51.100.0/24", "203.0.113.10/32"]`},
+		{name: "another network for administrators", variables: `admin_cidrs = ["198.51.100.0/24"]`,
+			loses: "Unless this computer's public address is in 198.51.100.0/24"},
 		{name: "a new SSH key", variables: `ssh_public_key = "ssh-rsa AAAAnew"`, warns: "Keep both keys"},
 		{name: "a new name", variables: `name = "other"`, stops: `Keep name = "iapmesh"`},
 		{name: "destroy after an unsafe edit", flags: "-destroy",

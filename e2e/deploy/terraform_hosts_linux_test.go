@@ -382,7 +382,13 @@ func TestReleaseRunsOnHostsFromCreateThroughUpgradeToDestroy(t *testing.T) {
 		`-replace='module.guests.terraform_data.node["guest"]'`)
 	d.hasNodes(3, "ap-1", "eu-1", "guest", "us-1")
 
+	t.Log("a destroy changes nothing unless the environment names the mesh")
+	d.refuses("destroy", "IAPMESH_DESTROY=mesh.example.com")
+	d.hasNodes(3, "ap-1", "eu-1", "guest", "us-1")
+	d.terraform("terraform plan -detailed-exitcode")
+
 	t.Log("destroy everything while one machine is already gone")
+	d.Env = append(d.Env, "IAPMESH_DESTROY=mesh.example.com")
 	d.terminate(d.byName["us-1"])
 	d.refuses("destroy", "set IAPMESH_FORGET=us-1")
 	d.does(`iapmesh status -o json | jq -e '[.nodes[].node | select(.name == "guest").state] | sort ==

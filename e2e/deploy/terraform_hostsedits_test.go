@@ -49,18 +49,18 @@ type hostsEdit struct {
 	set      map[string]string
 	flags    string
 	stops    string   // part of the error with which the plan must fail
+	loses    string   // part of an error that a confirmation lifts; the other fields assume the confirmation
 	warnings []string // the beginning of each warning, in order
 	steps    []string // the beginning of each line that testdata/hosts-rollout.sh logs
 }
 
 const (
-	warnsOfQuorum      = "Half or more of the control nodes get a new host key"
-	warnsOfAuditLog    = "Every aggregator gets a new host key"
-	warnsOfLostSite    = "A site keeps none of its proxies"
-	warnsOfOnlyProxy   = "These hosts must restart or rejoin"
-	warnsOfPrivacy     = "A host gains or loses private_routes"
-	warnsOfLostProxies = "This module keeps none of the proxies"
-	warnsOfTrustDomain = "A mesh cannot change its trust domain, so"
+	losesQuorumByKeys = "Half or more of the control nodes get a new host key"
+	losesLogByKeys    = "Every aggregator gets a new host key"
+	losesSite         = "A site keeps none of its proxies"
+	losesProxies      = "This module keeps none of the proxies"
+	changesPrivacy    = "A host gains or loses private_routes"
+	warnsOfOnlyProxy  = "These hosts must restart or rejoin"
 )
 
 func rejoinSteps(hosts string) []string {
@@ -73,7 +73,7 @@ func hostsEdits() []hostsEdit {
 	type set = map[string]string
 	const newSiteProxy = `{"address": "n.test", "host_key": "ssh-ed25519 N", "region": "%s", "roles": ["proxy"],
 		"dial_out": true}`
-	onlyProxy, lostSite := []string{warnsOfOnlyProxy}, []string{warnsOfLostSite}
+	onlyProxy := []string{warnsOfOnlyProxy}
 
 	return []hostsEdit{
 		{name: "how Terraform connects and waits", set: set{"ssh.user": `"admin"`, "ssh.port": `"2222"`,
@@ -99,7 +99,9 @@ func hostsEdits() []hostsEdit {
 		{name: "an HTTP proxy", set: set{"hosts.s1,s2.https_proxy": `"http://proxy.test:3128"`},
 			steps: restartSteps("s1 s2")},
 		{name: "another trust domain", set: set{"trust_domain": `"other.example.com"`},
-			warnings: []string{warnsOfTrustDomain}, steps: []string{"refuse: profile is for mesh.example.com"}},
+			stops: "cannot change its trust domain"},
+		{name: "an expired confirmation", stops: "has expired", set: set{"hosts.solo": "null",
+			"accept_loss": `{"sites without s1, s2": "2020-01-01T00:00:00Z"}`}},
 		{name: "join instead of create", set: set{"trust_domain": "null", "join_addresses": `["x.test:7443"]`},
 			steps: []string{"together refresh a b c\n"}},
 
@@ -107,10 +109,12 @@ func hostsEdits() []hostsEdit {
 			steps: []string{"together refresh a c\n", "in_turn restart b\n"}},
 		{name: "a few new host keys", set: set{"hosts.b,solo.host_key": `"ssh-ed25519 NEW"`}},
 		{name: "new host keys for most control nodes", set: set{"hosts.b,c.host_key": `"ssh-ed25519 NEW"`},
-			warnings: []string{warnsOfQuorum}},
+			loses: losesQuorumByKeys},
+		{name: "skip_plan_checks does not accept a loss", loses: losesQuorumByKeys,
+			set: set{"hosts.b,c.host_key": `"ssh-ed25519 NEW"`, "skip_plan_checks": "true"}},
 		{name: "a new host key for the only aggregator", set: set{"hosts.a.host_key": `"ssh-ed25519 NEW"`},
-			warnings: []string{warnsOfAuditLog}},
-		{name: "machine IDs instead of host keys", warnings: []string{warnsOfQuorum},
+			loses: losesLogByKeys},
+		{name: "machine IDs instead of host keys", loses: losesQuorumByKeys,
 			set: set{"hosts.a,b,c.host_key": "null", "hosts.a,b,c.machine_id": `"i-1"`}},
 		{name: "a refresh with a new machine ID", flags: "-refresh-only",
 			set: set{"hosts.b.host_key": "null", "hosts.b.machine_id": `"i-1"`}},
@@ -129,9 +133,11 @@ func hostsEdits() []hostsEdit {
 		{name: "an invalid role", set: set{"hosts.b.roles": `["contrl"]`}, stops: "roles must be a list"},
 		{name: "all control nodes are renamed", set: set{"hosts.x": "@a", "hosts.y": "@b", "hosts.z": "@c"},
 			stops: "would lose its quorum"},
-		{name: "the last public proxy is renamed", set: set{"hosts.x": "@a", "skip_plan_checks": "true"},
-			warnings: []string{warnsOfLostProxies},
-			steps:    []string{"remove a\n", "in_turn join_mesh x\n", "together refresh b c\n"}},
+		{name: "the last public proxy loses its role", set: set{"hosts.a.roles": `["control", "aggregator"]`},
+			loses: losesProxies, steps: append([]string{"in_turn keep_log a\n"}, rejoinSteps("a")...)},
+		{name: "another module has the proxies and aggregators",
+			set:   set{"hosts.x": "@a", "skip_plan_checks": "true"},
+			steps: []string{"remove a\n", "in_turn join_mesh x\n", "together refresh b c\n"}},
 
 		{name: "new private_routes", set: set{"hosts.s1,s2.private_routes": `"plant-*,lab-*"`},
 			steps: rejoinSteps("s1 s2")},
@@ -139,22 +145,20 @@ func hostsEdits() []hostsEdit {
 			stops: "without spaces or slashes"},
 		{name: "a site stops dialing out", set: set{"hosts.s1,s2.dial_out": "null"}, steps: rejoinSteps("s1 s2")},
 		{name: "a site stops being private", set: set{"hosts.s1,s2.private_routes": "null"},
-			warnings: []string{warnsOfPrivacy},
-			steps:    []string{"refuse: Nothing was changed: s1 has no", "refuse: Nothing was changed: s2 has no"}},
+			stops: changesPrivacy},
 		{name: "a site becomes private", set: set{"hosts.solo.private_routes": `"ship-*"`},
-			warnings: []string{warnsOfOnlyProxy, warnsOfPrivacy},
-			steps:    []string{"refuse: Nothing was changed: solo has private_routes"}},
+			stops: changesPrivacy},
 		{name: "a site becomes private with -replace", set: set{"hosts.solo.private_routes": `"ship-*"`},
-			flags: `-replace=terraform_data.node["solo"]`, warnings: lostSite,
+			flags: `-replace=terraform_data.node["solo"]`, loses: losesSite,
 			steps: []string{"remove solo\n", "together join_mesh solo\n"}},
 		{name: "a site's region is renamed", set: set{"hosts.s1,s2.region": `"works"`},
-			warnings: lostSite, steps: rejoinSteps("s1 s2")},
+			loses: losesSite, steps: rejoinSteps("s1 s2")},
 		{name: "one host of a site is renamed", set: set{"hosts.t1": "@s1"},
 			steps: []string{"remove s1\n", "together join_mesh t1\n"}},
 		{name: "all hosts of a site are renamed", set: set{"hosts.t1": "@s1", "hosts.t2": "@s2"},
-			warnings: lostSite, steps: []string{"remove s", "remove s", "together join_mesh t1 t2\n"}},
+			loses: losesSite, steps: []string{"remove s", "remove s", "together join_mesh t1 t2\n"}},
 		{name: "a site is removed", set: set{"hosts.solo": "null"},
-			warnings: lostSite, steps: []string{"remove solo\n"}},
+			loses: losesSite, steps: []string{"remove solo\n"}},
 		{name: "a site is added", set: set{"hosts.n": fmt.Sprintf(newSiteProxy, "lab")},
 			steps: []string{"together join_mesh n\n"}},
 		{name: "a second proxy joins before the first restarts",
@@ -233,15 +237,32 @@ func wantHostsWarnings(tf *terraform, command string, want ...string) {
 
 	_, warned, found := strings.Cut(out, "Warning: ")
 	var got []string
-	for _, warning := range []string{warnsOfQuorum, warnsOfAuditLog, warnsOfLostSite, warnsOfOnlyProxy,
-		warnsOfPrivacy, warnsOfLostProxies, warnsOfTrustDomain} {
-		if strings.Contains(warned, warning) {
-			got = append(got, warning)
-		}
+	if strings.Contains(warned, warnsOfOnlyProxy) {
+		got = append(got, warnsOfOnlyProxy)
 	}
 	if !slices.Equal(got, want) || found != (len(want) > 0) {
 		tf.t.Errorf("terraform %s: warnings = %q, want %q:\n%.1500s", command, got, want, warned)
 	}
+}
+
+const confirmationFile = "confirmation.auto.tfvars"
+
+// confirmLoss runs a command that must be refused with want, and saves the confirmation that it prints as a
+// variable of the following commands.
+func (tf *terraform) confirmLoss(command, want string) {
+	tf.t.Helper()
+	harness.WriteFile(tf.t, filepath.Join(tf.dir, confirmationFile), tf.wantLoss(command, want))
+}
+
+// wantLoss runs a command that must be refused with want, and returns the confirmation that it prints.
+func (tf *terraform) wantLoss(command, want string) string {
+	tf.t.Helper()
+	out, err := tf.try(strings.Fields(command)...)
+	confirmation := printedConfirmation.FindString(out)
+	if err == nil || !strings.Contains(out, want) || confirmation == "" {
+		tf.t.Fatalf("terraform %s: %v, want the error %q with a confirmation:\n%s", command, err, want, out)
+	}
+	return confirmation
 }
 
 func (e hostsEdit) check(tf *terraform) {
@@ -252,6 +273,9 @@ func (e hostsEdit) check(tf *terraform) {
 		tf.refuses("plan", e.stops)
 		return
 	}
+	if e.loses != "" {
+		tf.confirmLoss("plan "+e.flags, e.loses)
+	}
 
 	wantHostsWarnings(tf, "apply -auto-approve "+e.flags, e.warnings...)
 	steps := slices.Collect(strings.Lines(string(must.Get(os.ReadFile(filepath.Join(tf.dir, "steps"))))))
@@ -259,15 +283,16 @@ func (e hostsEdit) check(tf *terraform) {
 		t.Errorf("rollout steps (-want +got):\n%s", cmp.Diff(e.steps, steps))
 	}
 
-	if len(e.warnings) > 0 {
+	if len(e.warnings) > 0 || e.loses != "" {
 		awaitNextSecond(t)
+		_ = os.Remove(filepath.Join(tf.dir, confirmationFile)) // an applied edit needs no confirmation
 		wantHostsWarnings(tf, "plan -detailed-exitcode")
 	}
 }
 
-// TestHostsModuleRejectsOrWarnsOfUnsafeEditsToAnyInput checks the rule for edits: an edit keeps the quorum, the audit log and a
-// proxy for each site and for users, or else the plan stops or warns.
-func TestHostsModuleRejectsOrWarnsOfUnsafeEditsToAnyInput(t *testing.T) {
+// TestHostsModuleRefusesUnsafeEditsToAnyInput checks the rule for edits: an edit keeps the quorum, the audit
+// log and a proxy for each site and for users, or else the plan fails.
+func TestHostsModuleRefusesUnsafeEditsToAnyInput(t *testing.T) {
 	t.Parallel()
 	deployed := simulatedHosts(t, nil)
 	deployHostsInputs(deployed)
@@ -330,20 +355,26 @@ func TestTerraformUpgradesHostsModuleFrom07(t *testing.T) {
 		hostsModule07+":deploy/terraform/modules/hosts"); err != nil {
 		harness.Lacks(t, "a full git clone with commit "+hostsModule07+": "+err.Error())
 	}
-	must.Do(t, os.Remove(filepath.Join(released.dir, "warnings.tf")),
+	must.Do(t, os.Remove(filepath.Join(released.dir, "proxies.tf")),
 		os.Remove(filepath.Join(released.dir, "hostkeys.tf")),
 		harness.Exec("tar", "-C", released.dir, "-xf", archive, "--wildcards", "*.tf"))
 
 	deployHostsInputs(released)
-
-	t.Run("unchanged inputs only add the records for warnings", func(t *testing.T) {
-		t.Parallel()
+	upgraded := func(t *testing.T) *terraform {
+		t.Helper()
 		tf := simulatedHosts(t, released)
+		tf.run("get")
+		return tf
+	}
+
+	t.Run("unchanged inputs only add the records for checks", func(t *testing.T) {
+		t.Parallel()
+		tf := upgraded(t)
 		writeHostsInputs(tf, nil)
 
 		for _, change := range plannedChanges(tf, "") {
-			if change != "create trust_domain" && !strings.HasPrefix(change, "create fact[") {
-				t.Errorf("unexpected planned change %q, want only new trust_domain and fact records", change)
+			if !regexp.MustCompile(`^create (trust_domain|destroy_guard|refusal|fact\[.*)$`).MatchString(change) {
+				t.Errorf("unexpected planned change %q, want only new records for checks", change)
 			}
 		}
 	})
@@ -352,18 +383,17 @@ func TestTerraformUpgradesHostsModuleFrom07(t *testing.T) {
 		{name: "unchanged inputs"},
 		{name: "a refresh", flags: "-refresh-only"},
 		{name: "new host keys", set: map[string]string{"hosts.a,b,c.host_key": `"ssh-ed25519 NEW"`},
-			warnings: []string{warnsOfQuorum}},
+			loses: losesQuorumByKeys},
 		{name: "new private_routes", set: map[string]string{"hosts.s1,s2.private_routes": `"lab-*"`},
 			steps: rejoinSteps("s1 s2")},
 		{name: "a site stops dialing out", set: map[string]string{"hosts.s1,s2.dial_out": "false"},
 			steps: rejoinSteps("s1 s2")},
 		{name: "a site becomes private", set: map[string]string{"hosts.solo.private_routes": `"ship-*"`},
-			warnings: []string{warnsOfOnlyProxy, warnsOfPrivacy},
-			steps:    []string{"refuse: Nothing was changed: solo has private_routes"}},
+			stops: changesPrivacy},
 	} {
 		t.Run(edit.name, func(t *testing.T) {
 			t.Parallel()
-			edit.check(simulatedHosts(t, released))
+			edit.check(upgraded(t))
 		})
 	}
 }

@@ -27,6 +27,7 @@ const machinesConfig = `
 	variable "aggregators" { default = "a,b" }
 	variable "image" { default = "1" }
 	variable "skip" { default = false }
+	variable "accept_loss" { default = {} }
 
 	locals {
 	  hosts = merge({ for name in split(",", var.controls) : name => {
@@ -57,6 +58,7 @@ const machinesConfig = `
 	  profile          = "prod.json"
 	  package          = { url = "https://example.com/1.deb", sha256 = "01" }
 	  skip_plan_checks = var.skip
+	  accept_loss      = var.accept_loss
 	  hosts = { for name, host in local.hosts : name => merge(host, {
 	    address = "${name}.test", machine_id = terraform_data.machine[name].id
 	  }) }
@@ -116,13 +118,16 @@ func TestTerraformReplacesMachinesOneAtATime(t *testing.T) {
 	takeSteps(tf)
 
 	t.Log("unsafe replacements stop before any machine is destroyed")
-	const losesQuorum = "replaces the machines of half or more of the control nodes"
+	const losesQuorum = "replaces the machines of these control nodes"
 	for flags, want := range map[string]string{
 		"-var=image=2":         losesQuorum,
-		replaceFlags("b", "c"): "could lose its data: b, c. Replace one machine in each apply",
+		replaceFlags("b", "c"): "its quorum and its data: b, c. Replace one machine in each apply",
 		replaceFlags("b", "c") + " -var=controls=a,b,c,d,e": losesQuorum,
 		replaceFlags("b") + " -var=controls=a,b":            "Add control nodes until there are three",
 		replaceFlags("a") + " -var=aggregators=a":           "would lose its audit log",
+		"-var=skip=true -var=image=2":                       losesQuorum,
+		replaceFlags("s1", "s2"):                            losesSite,
+		replaceFlags("web"):                                 losesProxies,
 	} {
 		tf.refuses("apply -auto-approve "+flags, want)
 	}
@@ -130,12 +135,17 @@ func TestTerraformReplacesMachinesOneAtATime(t *testing.T) {
 		t.Fatalf("steps of the refused plans = %q, want none", steps)
 	}
 
-	t.Log("replacements that cause an outage warn, and others do not")
-	wantHostsWarnings(tf, "plan"+replaceFlags("s1", "s2"), warnsOfLostSite)
-	wantHostsWarnings(tf, "plan"+replaceFlags("web"), warnsOfLostProxies)
+	t.Log("a destroy that the environment does not confirm changes nothing, even in the state")
+	tf.refuses(`destroy -auto-approve -target=terraform_data.machine["c"]`, "confirm_destroy")
+	wantHostsWarnings(tf, "plan -detailed-exitcode")
+
+	t.Log("safe edits and confirmed edits pass")
 	wantHostsWarnings(tf, "plan -var=controls=a,b,c,d,e,f,g")
 	wantHostsWarnings(tf, "plan -refresh-only -var=controls=a,b")
-	tf.run("plan -var=skip=true -var=image=2")
+	tf.confirmLoss("plan -var=image=2", losesQuorum)
+	tf.run("plan -var=image=2")
+	tf.refuses("plan"+replaceFlags("b", "c"), losesQuorum)
+	must.Do(t, os.Remove(filepath.Join(tf.dir, confirmationFile)))
 
 	t.Log("the machine of b is not replaced while the mesh needs it, and the failed attempt does not count as a replacement")
 	needed := *tf
@@ -161,10 +171,25 @@ func TestTerraformReplacesMachinesOneAtATime(t *testing.T) {
 	if steps := takeSteps(tf); len(steps) < 2 || steps[0] != "remove c" || steps[1] != "destroy c" {
 		t.Errorf("steps = %q, want the removal of node c, and then of its machine", steps)
 	}
+	tf.env = append(tf.env, "IAPMESH_DESTROY=mesh.example.com")
 	tf.run("destroy -auto-approve -var=controls=a,b")
 	if steps := takeSteps(tf); steps[0] != "destroy" {
 		t.Errorf("steps = %q, want the mesh destroyed first", steps)
 	}
+}
+
+// Five control nodes survive the loss of two, unless a third is down, which the plan cannot see.
+func TestTerraformRefusesToReplaceTwoOfFiveControlMachines(t *testing.T) {
+	t.Parallel()
+	tf := simulatedHosts(t, nil)
+	tf.dir = filepath.Dir(tf.dir)
+	harness.WriteFile(t, filepath.Join(tf.dir, "main.tf"), machinesConfig)
+	harness.WriteFile(t, filepath.Join(tf.dir, "terraform.tfvars"), `controls = "a,b,c,d,e"`)
+	tf.run("init")
+	tf.run("apply -auto-approve")
+	awaitNextSecond(t)
+
+	tf.refuses("plan"+replaceFlags("c", "d"), "c, d. Replace one machine in each apply")
 }
 
 // sshMachine is an SSH server that accepts every login once it has booted, and runs no commands.

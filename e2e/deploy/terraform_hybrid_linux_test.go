@@ -99,7 +99,8 @@ func TestReleaseHybridExampleJoinsMachinesAndKubernetes(t *testing.T) {
 	}
 
 	t.Log("everything is destroyed")
-	h.does(`terraform destroy; [ -z "$(kubectl get pods,pvc --namespace iapmesh -o name)" ]`)
+	h.does(`IAPMESH_DESTROY=mesh.example.com terraform destroy
+		[ -z "$(kubectl get pods,pvc --namespace iapmesh -o name)" ]`)
 	if err := outsider.Wait(); outsider.ProcessState.ExitCode() != 3 {
 		t.Errorf("after destroy, the node that joined outside Terraform exited with %v, want exit status 3 (revoked)", err)
 	}

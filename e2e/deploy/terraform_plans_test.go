@@ -73,7 +73,8 @@ func TestReleaseRejectsDestructivePlans(t *testing.T) {
 	}
 
 	change("log", plannedHost("b", "aggregator"))
-	tf.run("plan")
+	tf.refuses("plan", losesProxies)
+	tf.run("plan -var=skip_plan_checks=true")
 	change("log", plannedHost("b", "proxy"))
 	tf.refuses("plan", "would lose its audit log")
 	tf.run("plan -var=skip_plan_checks=true")

@@ -174,7 +174,7 @@ func TestReleaseChangesControlHosts(t *testing.T) {
 	hosts["d"] = d.machine("d", "10.1.0.2", "eu-west", "proxy")
 	_, _, err := d.authority.WriteLeaf(d.Dir, "apps", "apps.example.com")
 	d.must(err)
-	d.refuses("apply", "The mesh needs it for its quorum while these control nodes are down: c")
+	d.refuses("apply", "needs a for its quorum while these control nodes are down: c")
 	if !isReady(d.byName["d"]) || d.byName["a"].runShell("cat /etc/iapmesh/files/apps.crt") != d.does("cat apps.pem") {
 		t.Error("want the new proxy d to be ready and node a to have the renewed certificate, but at least one is not the case")
 	}
