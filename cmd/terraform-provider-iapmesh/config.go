@@ -73,6 +73,9 @@ func (*configResource) Schema(_ context.Context, _ framework.SchemaRequest, resp
 			"files": schema.MapAttribute{Optional: true, WriteOnly: true, ElementType: types.StringType,
 				MarkdownDescription: "The contents of YAML files in the format of `iapmesh apply`, by the file name " +
 					"to show in errors"},
+			protectionArgument: schema.BoolAttribute{Optional: true,
+				MarkdownDescription: "While it is `true` in the state, a plan that destroys this resource fails, " +
+					"unless the environment variable `" + destroyVariable + "` is the mesh's trust domain"},
 			"resources": schema.DynamicAttribute{Computed: true,
 				MarkdownDescription: "All documents from `documents` and `files`, by keys such as `Route/wiki`. " +
 					"The plan shows changes and drift here"},
@@ -111,6 +114,11 @@ func (r *configResource) Create(
 func (r *configResource) Update(
 	ctx context.Context, req framework.UpdateRequest, resp *framework.UpdateResponse,
 ) {
+	if !req.Plan.Raw.Equal(req.State.Raw) && equalExceptProtection(req.Plan.Raw, req.State.Raw) {
+		resp.State.Raw = req.Plan.Raw // the mesh does not store deletion_protection
+		return
+	}
+
 	state, _ := r.apply(ctx, configStateOf(req.State.Raw), req.Config.Raw, resp.Private, &resp.Diagnostics)
 	resp.State.Raw = tftypes.NewValue(req.Plan.Raw.Type(), state.attributes())
 }
@@ -123,7 +131,7 @@ func (r *configResource) apply(
 ) (state configState, keep bool) {
 	name, existed := stringAttribute(config, "name"), prior.name != ""
 	c := configChange{kinds: r.kinds, prior: prior, name: name, owner: prior.owner.named(name),
-		input: readInput(r.kinds, config, diags)}
+		input: readInput(r.kinds, config, diags), protection: attributes(config)[protectionArgument]}
 	if diags.HasError() {
 		return prior, existed
 	}
@@ -134,14 +142,14 @@ func (r *configResource) apply(
 		c.input.saveSources(ctx, private, diags)
 		return c.state(), true
 	case out.uncertain && !existed:
-		return configState{name: name, owner: c.owner}, true
+		return configState{name: name, owner: c.owner, protection: c.protection}, true
 	}
 	return prior, existed
 }
 
 // state returns the state after the change.
 func (c configChange) state() configState {
-	s := configState{name: c.name, owner: c.owner}
+	s := configState{name: c.name, owner: c.owner, protection: c.protection}
 	for ref, d := range c.input.docs {
 		put(&s.resources, ref, d.shown)
 	}
@@ -191,7 +199,7 @@ func (r *configResource) Read(ctx context.Context, req framework.ReadRequest, re
 }
 
 func (r *configResource) read(ctx context.Context, prior configState) (configState, error) {
-	state := configState{name: prior.name, owner: prior.owner}
+	state := configState{name: prior.name, owner: prior.owner, protection: prior.protection}
 	now, err := r.mesh.fetch(ctx, resource.Ref{})
 	if err != nil {
 		return state, err
@@ -230,6 +238,7 @@ func (r *configResource) Delete(
 		return
 	}
 
+	r.checkProtection(prior, "Nothing was destroyed that this resource holds or depends on.", &resp.Diagnostics)
 	if !resp.Diagnostics.HasError() {
 		c := configChange{kinds: r.kinds, prior: prior, input: new(configInput), destroys: true}
 		r.commit(ctx, c, &resp.Diagnostics)

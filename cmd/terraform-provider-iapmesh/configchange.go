@@ -7,6 +7,8 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/hashicorp/terraform-plugin-go/tftypes"
+
 	"github.com/iapmesh/iapmesh/internal/confighistory"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
@@ -25,9 +27,11 @@ type configChange struct {
 	owner configOwner  // owner of the documents after the change
 	input *configInput // empty for a deletion
 
+	protection tftypes.Value // deletion_protection after the change
+
 	emptied  []string // the arguments that have lost all of their documents; set only in a plan
 	destroys bool
-	isNoOp   bool // the plan equals the state, so Terraform will not apply it
+	isNoOp   bool // the plan changes at most deletion_protection, so the mesh stays as it is
 }
 
 // configRequest is the single ApplyRequest that carries out a configChange against the current configuration.

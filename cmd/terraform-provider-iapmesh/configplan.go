@@ -35,7 +35,10 @@ func (r *configResource) ModifyPlan(
 	if req.Plan.Raw.IsNull() {
 		c.destroys = true
 		diags.Append(resp.Private.SetKey(ctx, successorKey, nil)...)
-		r.check(ctx, c, diags)
+		r.checkProtection(c.prior, "Nothing was destroyed.", diags)
+		if !diags.HasError() {
+			r.check(ctx, c, diags)
+		}
 		return
 	}
 
@@ -44,8 +47,9 @@ func (r *configResource) ModifyPlan(
 		return
 	}
 	c.owner = c.prior.owner.named(c.name)
+	c.protection = attributes(req.Config.Raw)[protectionArgument]
 	resp.Plan.Raw = tftypes.NewValue(req.Plan.Raw.Type(), c.plannedAttributes(req.Config.Raw))
-	c.isNoOp = resp.Plan.Raw.Equal(req.State.Raw)
+	c.isNoOp = equalExceptProtection(resp.Plan.Raw, req.State.Raw)
 	c.emptied = c.input.emptiedArguments(ctx, req.Private, diags)
 
 	if req.State.Raw.IsNull() {

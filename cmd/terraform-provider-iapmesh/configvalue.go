@@ -174,6 +174,8 @@ type configState struct {
 	name      string
 	owner     configOwner // empty after an import, until the next apply
 	resources map[resource.Ref]tftypes.Value
+
+	protection tftypes.Value // deletion_protection as configured; zero means null
 }
 
 // configStateOf decodes a Terraform state. A null state yields an empty configState.
@@ -184,6 +186,7 @@ func configStateOf(raw tftypes.Value) configState {
 		return s
 	}
 
+	s.protection = attributes(raw)[protectionArgument]
 	for key, v := range attributes(attributes(raw)["resources"]) {
 		kind, name, _ := strings.Cut(key, "/")
 		s.resources[resource.Ref{Kind: kind, Name: name}] = v
@@ -215,7 +218,14 @@ func (s configState) attributes() map[string]tftypes.Value {
 	if s.owner != "" {
 		owner = tftypes.NewValue(tftypes.String, string(s.owner))
 	}
+	protection := s.protection
+	if protection.IsNull() {
+		protection = tftypes.NewValue(tftypes.Bool, nil)
+	}
+
 	return map[string]tftypes.Value{
+		protectionArgument: protection,
+
 		"name":      tftypes.NewValue(tftypes.String, s.name),
 		"owner_id":  owner,
 		"resources": objectOf(resources),

@@ -126,10 +126,25 @@ func (m *mesh) nextChange(now bool) <-chan struct{} {
 	return next
 }
 
+func errUnknownProfile() error {
+	return fault.New(fault.Unavailable, "the provider's profile is not known yet: create the mesh first, "+
+		"with terraform apply -target")
+}
+
+// loadProfile reads the provider's profile, which identifies the mesh even if no node answers.
+func (m *mesh) loadProfile() (*profile.Profile, error) {
+	switch {
+	case m == nil || m.unknown:
+		return nil, errUnknownProfile()
+	case m.json != "":
+		return profile.Parse([]byte(m.json))
+	}
+	return profile.Load(m.ref)
+}
+
 func (m *mesh) connect() (*client.Client, error) {
 	if m == nil || m.unknown {
-		return nil, fault.New(fault.Unavailable, "the provider's profile is not known yet: create the mesh "+
-			"first, with terraform apply -target")
+		return nil, errUnknownProfile()
 	}
 
 	m.mu.Lock()
