@@ -35,6 +35,11 @@ type ownership struct {
 	Outlives []string `json:"outlives,omitempty"`
 	// Unclaimed is set when an unowned resource is imported, and stays set until an apply stores an owner.
 	Unclaimed bool `json:"unclaimed,omitempty"`
+	// Stays is set when a secret is planned to stay. If Terraform then plans a creation with this private
+	// state, it replaces the secret, as with -replace.
+	Stays bool `json:"stays,omitempty"`
+	// Leftovers lists the copies of a secret that were still in use when its region or routes changed.
+	Leftovers []resource.Ref `json:"leftovers,omitempty"`
 }
 
 const ownershipKey = "ownership"

@@ -2,6 +2,7 @@ package main
 
 import (
 	"strconv"
+	"strings"
 
 	"golang.org/x/sys/unix"
 )
@@ -13,4 +14,14 @@ func processStart(pid int) string {
 		return ""
 	}
 	return strconv.FormatInt(info.Proc.P_starttime.Nano(), 10)
+}
+
+// processArguments returns the command line of a process, followed by its environment, or nil if that is
+// unknown.
+func processArguments(pid int) []string {
+	line, err := unix.SysctlRaw("kern.procargs2", pid)
+	if err != nil {
+		return nil
+	}
+	return strings.Split(string(line), "\x00")
 }

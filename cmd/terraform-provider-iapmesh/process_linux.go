@@ -25,3 +25,12 @@ func processStart(pid int) string {
 	}
 	return strings.TrimSpace(string(boot)) + " " + fields[startTime]
 }
+
+// processArguments returns the command line of a process, or nil if that is unknown.
+func processArguments(pid int) []string {
+	line, err := os.ReadFile(fmt.Sprintf("/proc/%d/cmdline", pid))
+	if err != nil {
+		return nil
+	}
+	return strings.Split(string(line), "\x00")
+}

@@ -14,6 +14,7 @@ import (
 	"github.com/hashicorp/terraform-plugin-framework/tfsdk"
 	"github.com/hashicorp/terraform-plugin-framework/types"
 
+	"github.com/iapmesh/iapmesh/client"
 	"github.com/iapmesh/iapmesh/internal/diag/finding"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -54,7 +55,8 @@ func (*secret) Schema(_ context.Context, _ framework.SchemaRequest, resp *framew
 	resp.Schema = schema.Schema{
 		MarkdownDescription: "A secret that the configuration refers to by name, such as the client secret of an " +
 			"identity provider. Its value is never in the state or in a plan, and nobody can read it back from the " +
-			"mesh.",
+			"mesh. A new resource therefore refuses to overwrite an existing secret: import the secret, and then " +
+			"increment `value_wo_version`.",
 		Attributes: map[string]schema.Attribute{
 			"name": schema.StringAttribute{Required: true, MarkdownDescription: "The name that other resources use " +
 				"to refer to the secret",
@@ -81,7 +83,7 @@ func (*secret) Schema(_ context.Context, _ framework.SchemaRequest, resp *framew
 	}
 }
 
-// ModifyPlan implements resource.ResourceWithModifyPlan. It warns of a secret that Create would overwrite.
+// ModifyPlan implements resource.ResourceWithModifyPlan. It refuses to overwrite an existing secret.
 func (s *secret) ModifyPlan(
 	ctx context.Context, req framework.ModifyPlanRequest, resp *framework.ModifyPlanResponse,
 ) {
@@ -90,12 +92,11 @@ func (s *secret) ModifyPlan(
 	}
 
 	var planned, prior secretModel
-	if req.State.Raw.IsNull() {
-		ownership{Replaced: true}.save(ctx, resp.Private, &resp.Diagnostics)
-	} else {
+	if !req.State.Raw.IsNull() {
 		resp.Diagnostics.Append(req.State.Get(ctx, &prior)...)
 	}
 	if req.Plan.Raw.IsNull() {
+		s.mesh.giveUp(prior.ref())
 		kept := s.mesh.plan.noteDeletedSecret(ctx, prior)
 		ownership{HandedOver: kept}.save(ctx, resp.Private, &resp.Diagnostics)
 		return
@@ -108,9 +109,24 @@ func (s *secret) ModifyPlan(
 	if !planned.Version.Equal(prior.Version) || planned.ref() != prior.ref() {
 		s.mesh.plan.noteWrittenSecret(planned.Name.ValueString())
 	}
-	if planned.Name.Equal(prior.Name) && planned.Region.Equal(prior.Region) &&
-		planned.Routes.Equal(prior.Routes) {
+
+	was := loadOwnership(ctx, req.Private, &resp.Diagnostics)
+	stays := planned.Name.Equal(prior.Name) && planned.Region.Equal(prior.Region) &&
+		planned.Routes.Equal(prior.Routes)
+	ownership{Replaced: req.State.Raw.IsNull(), Stays: stays, Leftovers: was.Leftovers}.save(ctx, resp.Private,
+		&resp.Diagnostics)
+
+	switch {
+	case stays:
+		stateSecretsOf(ctx).noteKept(prior.ref())
+		s.mesh.retain(prior.ref())
 		return
+	case !req.State.Raw.IsNull():
+		for _, ref := range append(was.Leftovers, prior.ref()) {
+			s.mesh.giveUp(ref)
+		}
+	case was.Stays:
+		s.mesh.giveUp(planned.ref())
 	}
 
 	s.mesh.plan.noteNewSecret(planned.Name.ValueString())
@@ -120,7 +136,8 @@ func (s *secret) ModifyPlan(
 
 	const unchecked = "The plan cannot tell whether a secret would be overwritten"
 	if planned.Name.IsUnknown() || planned.Region.IsUnknown() || planned.Routes.IsUnknown() {
-		resp.Diagnostics.AddWarning(unchecked, "Its name, region or routes are known only during the apply.")
+		resp.Diagnostics.AddWarning(unchecked, "Its name, region or routes are known only during the apply, "+
+			"which fails if the secret exists.")
 		return
 	}
 
@@ -128,11 +145,13 @@ func (s *secret) ModifyPlan(
 	if err == nil {
 		exists, err = s.exists(ctx, planned)
 	}
-	if err != nil {
+	switch {
+	case err != nil:
 		resp.Diagnostics.AddWarning(unchecked, err.Error())
-	} else if exists {
-		resp.Diagnostics.AddWarning("The apply will overwrite the existing secret "+planned.Name.ValueString(),
-			"Nobody can read the old value back. To keep it, import the secret instead. "+useMoved)
+	case exists:
+		s.checkOverwrite(ctx, planned, &resp.Diagnostics)
+	default:
+		s.mesh.retain(planned.ref()) // a marker from an earlier plan must not cover a secret that is set later
 	}
 }
 
@@ -155,64 +174,95 @@ func (p *previewer) noteDeletedSecret(ctx context.Context, m secretModel) (kept 
 	return p.kept[m.ref()]
 }
 
-// Create implements resource.Resource. It overwrites an existing secret, which may come from an earlier
-// attempt. It warns when it does, because the secret may have been created after the plan.
+// Create implements resource.Resource. It checks again that it overwrites no secret, because the secret may
+// have been created after the plan, or the plan may have been unable to check.
 func (s *secret) Create(ctx context.Context, req framework.CreateRequest, resp *framework.CreateResponse) {
 	var m secretModel
-	resp.Diagnostics.Append(req.Plan.Get(ctx, &m)...)
-	existed, err := s.exists(ctx, m)
-	if err != nil {
-		resp.Diagnostics.AddError("Cannot look up secret "+m.Name.ValueString(), err.Error())
+	resp.Diagnostics.Append(req.Config.Get(ctx, &m)...)
+	if resp.Diagnostics.HasError() {
 		return
 	}
 
-	_, released := s.mesh.run.releaseOf(m.ref())
-	s.set(ctx, req.Config, &resp.State, &resp.Diagnostics)
+	// keep is set if the mesh may have a secret that belongs to this resource even though Create fails.
+	var checked, keep bool
+	err := s.mesh.change(ctx, func() error {
+		defer s.mesh.run.lock(m.ref())()
+		if !checked {
+			copies, err := s.copies(ctx, m)
+			if err != nil {
+				return err
+			}
+
+			exists := slices.Contains(copies, m.ref())
+			if exists && !s.mesh.hasGivenUp(m.ref()) {
+				return m.errOverwrite()
+			}
+			_, released := s.mesh.run.releaseOf(m.ref())
+			checked, keep = true, exists && released
+		}
+
+		err := s.set(ctx, m, &resp.Diagnostics)
+		keep = keep || err == nil || client.OutcomeUnknown(err) || ctx.Err() != nil
+		return err
+	})
+	if keep {
+		s.mesh.retain(m.ref())
+		m.save(ctx, &resp.State, &resp.Diagnostics)
+	}
+	if err != nil {
+		resp.Diagnostics.AddError("Cannot set secret "+m.Name.ValueString(), err.Error())
+	}
+
 	s.mesh.deleteLeftovers(ctx, &resp.Diagnostics)
-	if existed && !released && !resp.Diagnostics.HasError() {
-		resp.Diagnostics.AddWarning("Terraform has overwritten the existing secret "+m.Name.ValueString(),
-			"The resources that use the secret now get the value of value_wo.")
+	if err == nil {
+		leftovers, _ := s.copies(ctx, m) // on error, only the marker files remember the leftovers
+		leftovers = slices.DeleteFunc(leftovers, func(ref resource.Ref) bool { return !s.mesh.hasGivenUp(ref) })
+		ownership{Leftovers: leftovers}.save(ctx, resp.Private, &resp.Diagnostics)
 	}
 }
 
 // Update implements resource.Resource.
 func (s *secret) Update(ctx context.Context, req framework.UpdateRequest, resp *framework.UpdateResponse) {
-	s.set(ctx, req.Config, &resp.State, &resp.Diagnostics)
-}
-
-func (s *secret) set(ctx context.Context, config tfsdk.Config, to *tfsdk.State, diags *diag.Diagnostics) {
 	var m secretModel
-	diags.Append(config.Get(ctx, &m)...)
-	if diags.HasError() {
+	resp.Diagnostics.Append(req.Config.Get(ctx, &m)...)
+	if resp.Diagnostics.HasError() {
 		return
 	}
 
-	var warnings []string
 	err := s.mesh.change(ctx, func() error {
 		defer s.mesh.run.lock(m.ref())()
-		s.mesh.run.claim(m.ref())
-
-		value, force := []byte(m.Value.ValueString()), m.Force.ValueBool()
-		if secret := m.regionSecret(); secret != nil {
-			resp, err := iapmeshv1.NewRegionSecretServiceClient(s.mesh).SetRegionSecret(ctx,
-				&iapmeshv1.SetRegionSecretRequest{Secret: secret, Value: value, Force: force})
-			warnings = resp.GetWarnings()
-			return err
-		}
-		resp, err := iapmeshv1.NewConfigServiceClient(s.mesh).SetSecret(ctx,
-			&iapmeshv1.SetSecretRequest{Name: m.Name.ValueString(), Value: value, Force: force})
-		warnings = resp.GetWarnings()
-		return err
+		return s.set(ctx, m, &resp.Diagnostics)
 	})
 	if err != nil {
-		diags.AddError("Cannot set secret "+m.Name.ValueString(), err.Error())
+		resp.Diagnostics.AddError("Cannot set secret "+m.Name.ValueString(), err.Error())
 		return
 	}
+	m.save(ctx, &resp.State, &resp.Diagnostics)
+}
 
-	for _, w := range warnings {
-		diags.AddWarning("Secret "+m.Name.ValueString(), w)
+// set tries once to store the value, and adds the leader's warnings to diags. The caller holds the secret's
+// lock.
+func (s *secret) set(ctx context.Context, m secretModel, diags *diag.Diagnostics) (err error) {
+	s.mesh.run.claim(m.ref())
+
+	var resp interface{ GetWarnings() []string }
+	value, force := []byte(m.Value.ValueString()), m.Force.ValueBool()
+	if secret := m.regionSecret(); secret != nil {
+		resp, err = iapmeshv1.NewRegionSecretServiceClient(s.mesh).SetRegionSecret(ctx,
+			&iapmeshv1.SetRegionSecretRequest{Secret: secret, Value: value, Force: force})
+	} else {
+		resp, err = iapmeshv1.NewConfigServiceClient(s.mesh).SetSecret(ctx,
+			&iapmeshv1.SetSecretRequest{Name: m.Name.ValueString(), Value: value, Force: force})
 	}
 
+	for _, w := range resp.GetWarnings() {
+		diags.AddWarning("Secret "+m.Name.ValueString(), w)
+	}
+	return err
+}
+
+// save stores the secret in the state, without its value.
+func (m secretModel) save(ctx context.Context, to *tfsdk.State, diags *diag.Diagnostics) {
 	m.Value = types.StringNull()
 	diags.Append(to.Set(ctx, &m)...)
 }
@@ -238,17 +288,28 @@ func (m secretModel) group() string {
 }
 
 // ref identifies the secret in the ledger.
-func (m secretModel) ref() resource.Ref {
-	return resource.Ref{Kind: "Secret", Name: m.group() + "/" + m.Name.ValueString()}
+func (m secretModel) ref() resource.Ref { return m.refIn(m.group()) }
+
+func (m secretModel) refIn(group string) resource.Ref {
+	return resource.Ref{Kind: "Secret", Name: group + "/" + m.Name.ValueString()}
+}
+
+// copies returns the secrets with this name that the mesh has, for any proxies.
+func (s *secret) copies(ctx context.Context, m secretModel) (refs []resource.Ref, err error) {
+	groups, err := iapmeshv1.NewInternalKeyServiceClient(s.mesh).ListRecipientGroups(ctx,
+		&iapmeshv1.ListRecipientGroupsRequest{})
+	for _, g := range groups.GetRecipientGroups() {
+		if slices.Contains(g.Secrets, keyring.UserSecret(m.Name.ValueString())) {
+			refs = append(refs, m.refIn(g.Name))
+		}
+	}
+	return refs, err
 }
 
 // exists reports whether the mesh has a secret with this name for the same proxies.
 func (s *secret) exists(ctx context.Context, m secretModel) (bool, error) {
-	groups, err := iapmeshv1.NewInternalKeyServiceClient(s.mesh).ListRecipientGroups(ctx,
-		&iapmeshv1.ListRecipientGroupsRequest{})
-	return slices.ContainsFunc(groups.GetRecipientGroups(), func(g *iapmeshv1.RecipientGroupStatus) bool {
-		return g.Name == m.group() && slices.Contains(g.Secrets, keyring.UserSecret(m.Name.ValueString()))
-	}), err
+	copies, err := s.copies(ctx, m)
+	return slices.Contains(copies, m.ref()), err
 }
 
 // Delete implements resource.Resource.
@@ -256,12 +317,16 @@ func (s *secret) Delete(ctx context.Context, req framework.DeleteRequest, resp *
 	var m secretModel
 	resp.Diagnostics.Append(req.State.Get(ctx, &m)...)
 	as, name := loadOwnership(ctx, req.Private, &resp.Diagnostics), m.Name.ValueString()
-	if as.HandedOver {
-		return
+	for _, ref := range as.Leftovers { // the replacement may return to one of them
+		s.mesh.run.release(ref, release{})
 	}
 
 	err := s.mesh.change(ctx, func() error {
 		defer s.mesh.run.lock(m.ref())()
+		if as.HandedOver {
+			s.mesh.run.release(m.ref(), release{})
+			return nil
+		}
 		if s.mesh.run.hasClaimed(m.ref()) { // the secret has moved to a new address
 			return nil
 		}
@@ -295,6 +360,9 @@ func (s *secret) delete(ctx context.Context, m secretModel) (err error) {
 			&iapmeshv1.DeleteSecretRequest{Name: m.Name.ValueString()})
 	}
 
+	if err == nil || fault.Is(err, fault.NotFound) {
+		s.mesh.retain(m.ref()) // a later secret with this name belongs to someone else
+	}
 	if fault.Is(err, fault.Conflict) {
 		return fault.Wrap(fault.Invalid, err)
 	}

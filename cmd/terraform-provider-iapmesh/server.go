@@ -10,14 +10,17 @@ import (
 const (
 	providerName   = "iapmesh"
 	configTypeName = providerName + "_config"
+	secretTypeName = providerName + "_secret"
 )
 
 // server wraps the framework's provider server. It sets a protocol flag that the framework does not expose,
-// and drops the warnings that Terraform has already received about the profile or an iapmesh_config.
+// notes the secrets of the state, and drops the warnings that Terraform has already received about the
+// profile or an iapmesh_config.
 type server struct {
 	tfprotov6.ProviderServer
 
-	shown *shownWarnings
+	secrets stateSecrets
+	shown   *shownWarnings
 	// config identifies the provider block, so that two meshes can have the same warning. Terraform configures
 	// the provider before it plans any resource.
 	config string
@@ -63,11 +66,20 @@ func (s *server) ValidateResourceConfig(
 	return resp, err
 }
 
+// UpgradeResourceState implements tfprotov6.ProviderServer.
+func (s *server) UpgradeResourceState(
+	ctx context.Context, req *tfprotov6.UpgradeResourceStateRequest,
+) (*tfprotov6.UpgradeResourceStateResponse, error) {
+	s.secrets.noteRead(req)
+	return s.ProviderServer.UpgradeResourceState(ctx, req)
+}
+
 // PlanResourceChange implements tfprotov6.ProviderServer.
 func (s *server) PlanResourceChange(
 	ctx context.Context, req *tfprotov6.PlanResourceChangeRequest,
 ) (*tfprotov6.PlanResourceChangeResponse, error) {
 	var allowed bool
+	ctx = context.WithValue(ctx, stateSecretsKey{}, &s.secrets)
 	resp, err := s.ProviderServer.PlanResourceChange(context.WithValue(ctx, allowUnknownKey{}, &allowed), req)
 	if resp == nil {
 		return nil, err

@@ -28,8 +28,11 @@ type shownWarnings struct {
 	earlier map[string]bool // digests from earlier processes; nil until the file is read; guarded by mu
 }
 
+// dataDir returns Terraform's data directory.
+func dataDir() string { return cmp.Or(os.Getenv("TF_DATA_DIR"), ".terraform") }
+
 func newShownWarnings() *shownWarnings {
-	s := &shownWarnings{file: filepath.Join(cmp.Or(os.Getenv("TF_DATA_DIR"), ".terraform"), "iapmesh-warnings")}
+	s := &shownWarnings{file: filepath.Join(dataDir(), "iapmesh-warnings")}
 
 	// A process ID is not enough, because every job in a CI container may get the same one.
 	if started := processStart(os.Getppid()); started != "" {

@@ -44,7 +44,7 @@ func TestTerraformConfigDeletionProtectionRefusesUnconfirmedDestroy(t *testing.T
 
 		t.Log("a replacement needs no confirmation, and stays protected")
 		write("true")
-		tf.warnsOnlyOfAccess("apply -auto-approve -replace=iapmesh_config.main", "1 added, 0 changed, 1 destroyed")
+		tf.warnsOnlyOfAccess("apply -auto-approve -replace=iapmesh_config.main", "1 added, 0 changed")
 
 		t.Log("a saved plan needs the confirmation again")
 		confirming(domain).run("plan -destroy -out=saved")

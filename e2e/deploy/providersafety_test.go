@@ -317,7 +317,7 @@ func TestTerraformPlanShowsLeaderDryRunResults(t *testing.T) {
 	tf.saysNothingOf("plan", "Warning")
 
 	g.Run("admin", "issue", "reviewer", "--role", "viewer", "--profile-out", "reviewer")
-	tf.write(secret("first"), secret("second"), `resource "terraform_data" "later" {}`,
+	tf.write(secret("first"), `resource "terraform_data" "later" {}`,
 		g.route("a0", "part-0", "/part0", `allow = [{ anyone = true }]`),
 		g.route("a1", "part-1", "/part1", `allow = [{ groups = ["dev/finance", "dev/engineering"] }]`),
 		g.route("unknown", "unknown", "/unknown", `title = terraform_data.later.id`),
@@ -326,11 +326,8 @@ func TestTerraformPlanShowsLeaderDryRunResults(t *testing.T) {
 		as.run("plan", "Warning: Route/part-0 becomes public", "Who gains access to part-1: 1 user: ana@example.com",
 			"Access may be wider without Route/part-2", "its requests go to Route/echo",
 			"The leader would reject the change to Route/wrong", `there is no TemporaryGroup "nobody"`,
-			"The leader cannot check Route/unknown yet", "known only during the apply: title",
-			"The apply will overwrite the existing secret token")
+			"The leader cannot check Route/unknown yet", "known only during the apply: title")
 	}
-
-	tf.run("apply -auto-approve -target=iapmesh_secret.second", "has overwritten the existing secret token")
 
 	// A plan that only creates resources succeeds without a profile, and without a leader.
 	fresh := newGuardedPaths(t, g.DevMesh).tf
