@@ -74,20 +74,9 @@ func readDisruption(ctx context.Context, m *mesh, req datasource.ReadRequest) (a
 
 // dialNodes returns a client that can call any node, and not only the leader.
 func (m *mesh) dialNodes() (*profile.Client, error) {
-	if _, err := m.connect(); err != nil { // explains a profile that is unknown or unusable
-		return nil, err
-	}
-
 	p, err := m.loadProfile()
 	if err != nil {
 		return nil, err
 	}
 	return p.Dial()
-}
-
-func (m *mesh) loadProfile() (*profile.Profile, error) {
-	if m.json != "" {
-		return profile.Parse([]byte(m.json))
-	}
-	return profile.Load(m.ref)
 }
