@@ -335,6 +335,8 @@ func TestTerraformConfigExamplesInManualApply(t *testing.T) {
 	tf.run("apply -auto-approve", "2 added")
 	m.requireResources("identityprovider/sso", "route/wiki", "zone/placeholder")
 	tf.run("plan -detailed-exitcode", "No changes")
+	tf.refuses("destroy -auto-approve", "IAPMESH_DESTROY=mesh.test")
+	tf.env = append(tf.env, "IAPMESH_DESTROY=mesh.test")
 	tf.run("destroy -auto-approve", "2 destroyed")
 }
 
