@@ -192,3 +192,18 @@ func TestRetireLetsLeaderCompareCopiesOfLostAggregator(t *testing.T) {
 	wantCalls(t, lost().retire("a", ""), "iapmesh delete node")
 	wantCalls(t, lost().retire("a", "IAPMESH_ACCEPT_LOSS=a", "REFUSED=delete node"))
 }
+
+// A removal leaves unsent records on the machine, which does not help if Terraform destroys the machine too.
+func TestRemoveKeepsUnsentRecordsOfMachineThatTerraformCreated(t *testing.T) {
+	t.Parallel()
+	tier.LongWithoutRace(t)
+	w := newPlanInput("a control", "p proxy")
+	w.member("p").Node.AuditLogEnd = &iapmeshv1.AuditLogEnd{Size: 9}
+	w.Spec.Nodes = map[string]*host{"p": w.Spec.Nodes["p"]}
+	w.Spec.Nodes["p"].SSH["machine_id"] = "i-1"
+	r := newRollout(t, w)
+	r.command = "remove"
+
+	wantCalls(t, r.run("Add an aggregator first", "TMPDIR="+r.dir))
+	wantCalls(t, r.run("", "TMPDIR="+r.dir, "IAPMESH_ACCEPT_LOSS=p"), "iapmesh delete node", "p uninstall")
+}

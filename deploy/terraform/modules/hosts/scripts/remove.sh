@@ -39,7 +39,10 @@ vacate() {
 			say "warning: $address did not answer, and may still have /etc/iapmesh/files and /var/lib/iapmesh. Empty it if it returns"
 	elif ours && joined; then
 		[ "$(machine .node.mesh_id)" = "$(status .mesh_id)" ] || die "$profile is for another mesh"
-		if [ -n "$(status "members | select(.node.id == $(machine '.node.node_id | tojson')).node.id")" ]; then leave; fi
+		if [ -n "$(status "members | select(.node.id == $(machine '.node.node_id | tojson')).node.id")" ]; then
+			[ -z "$machine_id" ] || require_copies # the records that uninstall keeps would go with the machine
+			leave
+		fi
 		must uninstall
 	else
 		delete_lost

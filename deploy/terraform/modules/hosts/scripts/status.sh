@@ -103,10 +103,13 @@ require_successors() {
 	[ "$(status '[controls.node.name] == [$name]')" != true ] ||
 		die "it is the last control node. Add others in an apply of their own first"
 
-	if loss_accepted || [ -e "$here/keeps-log" ] || [ "$(status 'any(members; .node.name == $name and has_role("aggregator"))')" != true ]; then
-		return 0
-	fi
-	briefly may --erase '.code == "audit_records" and (.unsure | not)' || die "it stays in the mesh. $(cat "$here/why") $(loss_hint)"
+	[ -e "$here/keeps-log" ] || [ "$(status 'any(members; .node.name == $name and has_role("aggregator"))')" != true ] || require_copies
+}
+
+# require_copies fails if the node is known to have the only copy of audit records.
+require_copies() {
+	loss_accepted || briefly may --erase '.code == "audit_records" and (.unsure | not)' ||
+		die "it stays in the mesh. $(cat "$here/why") $(loss_hint)"
 }
 
 # prepare_departure waits until the node can safely leave the mesh.
