@@ -127,6 +127,8 @@ func TestReleaseEditsHostsOverDifficultSSHWithJumpHostAndRateLimit(t *testing.T)
 	d.change("log", func(h *hostEntry) { h.Address = "10.1.0.9" })
 	d.does("mv ana bob")
 	d.useHome("bob")
+	confirmation := printedConfirmation.FindString(d.terraform("! terraform plan")) // no proxy stays
+	harness.WriteFile(t, d.Dir+"/mesh_override.tf", "module \"mesh\" {\n"+confirmation+"\n}\n")
 	d.applyUntilStable()
 	d.hasNodes(1, "eu-1", "log")
 	d.byName["eu-2"].runShell(requireUninstalled)

@@ -71,9 +71,8 @@ func runsAggregator(n node) bool {
 }
 
 func lagsBehind(copier, source node) bool {
-	return slices.ContainsFunc(copier.Report.GetUncopiedAggregators(), func(u *iapmeshv1.UncopiedAggregator) bool {
-		return u.NodeId == source.Node.Id
-	})
+	isSource := func(u *iapmeshv1.UncopiedAggregator) bool { return u.NodeId == source.Node.Id }
+	return slices.ContainsFunc(copier.Report.GetUncopiedAggregators(), isSource)
 }
 
 // showsCopyLag reports whether an aggregator has run for long enough to report that it lags behind.

@@ -64,13 +64,13 @@ func Judge(s *iapmeshv1.Status, p Plan) []Objection {
 
 func newOutage(s *iapmeshv1.Status, p Plan) outage {
 	o := outage{status: s, members: where(s.Nodes, health.IsMember)}
-	o.down = o.find(slices.Concat(p.Stop, p.Erase))
-	o.erased = o.find(p.Erase)
+	o.down = find(o.members, slices.Concat(p.Stop, p.Erase)...)
+	o.erased = find(o.members, p.Erase...)
 	return o
 }
 
-func (o outage) find(refs []string) []node {
-	return where(o.members, func(n node) bool {
+func find(nodes []node, refs ...string) []node {
+	return where(nodes, func(n node) bool {
 		return slices.Contains(refs, n.Node.Name) || slices.Contains(refs, n.Node.Id)
 	})
 }
@@ -78,7 +78,7 @@ func (o outage) find(refs []string) []node {
 // unknownNodes keeps a mistyped name from passing as safe. A node that has left has nothing to lose.
 func (o outage) unknownNodes(p Plan) (objections []Objection) {
 	for _, ref := range slices.Concat(p.Stop, p.Erase) {
-		if !slices.ContainsFunc(o.status.Nodes, func(n node) bool { return n.Node.Name == ref || n.Node.Id == ref }) {
+		if len(find(o.status.Nodes, ref)) == 0 {
 			objections = append(objections, Objection{Code: UnknownNode, Unsure: true,
 				Text: fmt.Sprintf("The mesh has no node %.64q. To list the nodes, run iapmesh status.", ref)})
 		}

@@ -50,7 +50,8 @@ func answers(ctx context.Context, mesh *profile.Client, n *iapmeshv1.Node) bool 
 
 	err := mesh.CallNode(ctx, n.Id, n.Addresses.Mesh,
 		func(ctx context.Context, conn grpc.ClientConnInterface, options ...grpc.CallOption) error {
-			_, err := iapmeshv1.NewClusterServiceClient(conn).ListMembers(ctx, &iapmeshv1.ListMembersRequest{}, options...)
+			cluster := iapmeshv1.NewClusterServiceClient(conn)
+			_, err := cluster.ListMembers(ctx, &iapmeshv1.ListMembersRequest{}, options...)
 			return err
 		})
 	return !fault.Is(err, fault.Unavailable)
@@ -69,8 +70,9 @@ func (o outage) withoutLeader() (objections []Objection) {
 		return !n.Live && !slices.Contains(n.Node.Roles, iapmeshv1.Role_ROLE_CONTROL)
 	})
 	if len(silent) > 0 {
-		objections = append(objections, Objection{Code: NoLeader, Unsure: true, Text: "The mesh has no leader, so " +
-			"only a node that is down may stop. These nodes do not answer, but may be running: " + names(silent) + "."})
+		objections = append(objections, Objection{Code: NoLeader, Unsure: true,
+			Text: "The mesh has no leader, so only a node that is down may stop. These nodes do not answer, but may " +
+				"be running: " + names(silent) + "."})
 	}
 
 	erased := withRole(o.erased, iapmeshv1.Role_ROLE_CONTROL)
@@ -82,7 +84,8 @@ func (o outage) withoutLeader() (objections []Objection) {
 	others := where(withRole(o.members, iapmeshv1.Role_ROLE_AGGREGATOR), not(o.isErased))
 	if !slices.ContainsFunc(others, isLive) {
 		for _, n := range withRole(o.erased, iapmeshv1.Role_ROLE_AGGREGATOR) {
-			objections = append(objections, Objection{Code: AuditRecords, Text: onlyCopy(n) + noOtherAggregator(others)})
+			objections = append(objections,
+				Objection{Code: AuditRecords, Text: onlyCopy(n) + noOtherAggregator(others)})
 		}
 	}
 	return objections

@@ -38,8 +38,8 @@ func (o outage) lastProxy(served string, group []node) []Objection {
 
 	text := fmt.Sprintf("%s would have no proxy without %s", served, names(serving))
 	if down := where(group, not(serves)); len(down) > 0 {
-		text += fmt.Sprintf(", because these proxies are down: %s. Repair them first, or remove them from the mesh.",
-			names(down))
+		text += ", because these proxies are down: " + names(down) + ". Repair them first, or remove them from " +
+			"the mesh."
 	} else {
 		text += ". Change one proxy at a time."
 	}
