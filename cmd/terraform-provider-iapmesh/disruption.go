@@ -38,7 +38,8 @@ func newDisruptionData() datasource.DataSource {
 			"objections": schema.ListNestedAttribute{Computed: true,
 				MarkdownDescription: "The reasons not to do that now. Empty if it is safe",
 				NestedObject: schema.NestedAttributeObject{Attributes: map[string]schema.Attribute{
-					"code":   text("`quorum`, `last_proxy`, `audit_records`, `no_leader` or `unknown_node`"),
+					"code": text("`quorum`, `last_proxy`, `audit_records`, `unsent_records`, `no_leader` or " +
+						"`unknown_node`"),
 					"text":   text("What would be lost, and how to proceed safely"),
 					"unsure": boolAttr("Whether the status can neither show nor rule out the loss"),
 				}}},

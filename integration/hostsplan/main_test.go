@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
 
 	"google.golang.org/protobuf/encoding/protojson"
@@ -13,7 +14,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// TestMain also answers "check nodes OPTION NAME" for testdata/bin/iapmesh, so that the scripts are tested
+// TestMain also answers "check nodes OPTION NAMES" for testdata/bin/iapmesh, so that the scripts are tested
 // with the CLI's own judgment.
 func TestMain(m *testing.M) {
 	if len(os.Args) > 4 && os.Args[1] == "check" {
@@ -22,10 +23,10 @@ func TestMain(m *testing.M) {
 	m.Run()
 }
 
-func checkNodes(world, option, name string) (exitStatus int) {
-	plan := disruption.Plan{Stop: []string{name}}
+func checkNodes(world, option, names string) (exitStatus int) {
+	plan := disruption.Plan{Stop: strings.Split(names, ",")}
 	if option == "--erase" {
-		plan = disruption.Plan{Erase: []string{name}}
+		plan = disruption.Plan{Erase: plan.Stop}
 	}
 
 	for _, file := range []string{"status", "follower-status"} {

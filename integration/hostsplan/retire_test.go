@@ -25,6 +25,7 @@ func (r *rollout) retire(name, wantError string, env ...string) []string {
 	stopped.Status = status{proto.CloneOf(r.input.Status.Status)}
 	if stopped.Status.Status != nil {
 		stopped.markDown(name)
+		stopped.member(name).Node.AuditLogEnd = &iapmeshv1.AuditLogEnd{Closed: true}
 	}
 	r.after(name, "stop", &stopped)
 
@@ -80,14 +81,22 @@ func TestRetireStopsNodeUnlessMeshNeedsIt(t *testing.T) {
 			want: []string{"a stop"}},
 		"the other aggregator is down": {host: "a", fails: "these aggregators are down: l",
 			change: func(w *planInput) { w.addMember("l aggregator").Live = false }},
-		"the only aggregator is stopped": {host: "a", fails: "only copy of audit records",
-			change: func(w *planInput) { w.stop("a"); w.markDown("a") }},
+		"the only aggregator is stopped": {host: "a", fails: "set IAPMESH_ACCEPT_LOSS=a",
+			change: func(w *planInput) { w.stop("a"); w.markDown("a") }, want: []string{"a start", "a stop"}},
+		"a node is cut off from the mesh": {host: "p", change: func(w *planInput) { w.markDown("p") },
+			fails: "may have audit records that no aggregator has received"},
+		"a node has stopped cleanly": {host: "p", change: func(w *planInput) {
+			w.stop("p")
+			w.markDown("p")
+			w.member("p").Node.AuditLogEnd = &iapmeshv1.AuditLogEnd{Closed: true}
+		}},
 		"the only aggregator is switched off": {host: "a", fails: "only copy of audit records",
 			change: func(w *planInput) { delete(w.Machines, "a"); w.markDown("a") }},
 
-		"the whole mesh is stopped": {host: "b", change: func(w *planInput) { w.stop("b"); w.Status = status{} }},
-		"the whole mesh is stopped, with its aggregator": {host: "a", fails: "no control node answers",
-			change: func(w *planInput) { w.stop("a"); w.Status = status{} }},
+		"the whole mesh is stopped": {host: "b", change: func(w *planInput) { w.stop("b"); w.Status = status{} },
+			want: []string{"b start", "b stop"}, fails: "start the other control nodes"},
+		"the whole mesh is stopped, and the loss is accepted": {host: "b", env: []string{"IAPMESH_ACCEPT_LOSS=b"},
+			change: func(w *planInput) { w.stop("b"); w.Status = status{} }},
 		"neither the machine nor the mesh answers": {host: "b", fails: "no control node answers",
 			change: func(w *planInput) { delete(w.Machines, "b"); w.Status = status{} }},
 
@@ -95,7 +104,7 @@ func TestRetireStopsNodeUnlessMeshNeedsIt(t *testing.T) {
 		"the machine is gone": {host: "b", change: func(w *planInput) {
 			delete(w.Machines, "b")
 			w.markDown("b")
-		}},
+		}, want: []string{"iapmesh delete node"}},
 		"only SSH is down": {host: "b", change: func(w *planInput) { delete(w.Machines, "b") },
 			fails: "Its node still runs. Repair SSH"},
 	} {
@@ -140,20 +149,42 @@ func TestRetireKeepsSecondMachineIfQuorumNeedsIt(t *testing.T) {
 	wantCalls(t, r.retire("c", "needs c for its quorum while these control nodes are down: b"), "b stop")
 }
 
-func TestRetireWithoutLeaderReplacesOnlyNodeThatIsDown(t *testing.T) {
-	t.Parallel()
-	tier.LongWithoutRace(t)
-	w := newPlanInput("a control aggregator", "b control aggregator", "c control aggregator")
+// leaderless returns a mesh of three control nodes and aggregators, in which b and c are stopped.
+func leaderless(t *testing.T) (r *rollout, hosts []string) {
+	t.Helper()
+	hosts = []string{"a control aggregator", "b control aggregator", "c control aggregator"}
+	w := newPlanInput(hosts...)
 	w.stop("b", "c")
 	w.markDown("b", "c")
 	w.Status.WithoutLeader = true
 	followerStatus := must.Get(w.Status.MarshalJSON())
 	w.Status = status{}
-	r := newRollout(t, w)
+
+	r = newRollout(t, w)
 	r.write("follower-status", followerStatus)
+	return r, hosts
+}
+
+func TestRetireWithoutLeaderReplacesOnlyNodeThatIsDown(t *testing.T) {
+	t.Parallel()
+	tier.LongWithoutRace(t)
+	r, hosts := leaderless(t)
+	started := newPlanInput(hosts...)
+	started.stop("c")
+	started.markDown("c")
+	r.after("b", "start", started)
 
 	wantCalls(t, r.retire("a", "only a node that is down may be replaced"))
-	wantCalls(t, r.retire("b", ""))
+	wantCalls(t, r.retire("b", ""), "b start", "b stop") // to hand over its audit records
+}
+
+func TestRetireWithoutLeaderKeepsMajorityOfDisksAcrossApplies(t *testing.T) {
+	t.Parallel()
+	tier.LongWithoutRace(t)
+	r, _ := leaderless(t)
+
+	wantCalls(t, r.retire("b", "", "IAPMESH_ACCEPT_LOSS=b,c"))
+	wantCalls(t, r.retire("c", "Without the data of b, c, the quorum cannot return", "IAPMESH_ACCEPT_LOSS=b,c"))
 }
 
 func TestRetireRestartsNodeThatCouldNotUploadItsLastRecords(t *testing.T) {

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/iapmesh/iapmesh/internal/auditlog/verify"
 	"github.com/iapmesh/iapmesh/internal/feature"
 	"github.com/iapmesh/iapmesh/internal/health"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -33,7 +34,7 @@ func (o outage) auditCopies() (objections []Objection) {
 		case !replicates:
 			objection.Text = "the aggregators do not replicate them. First run iapmesh enable feature " +
 				feature.AuditStore + "."
-		case slices.ContainsFunc(copying, showsCopyLag):
+		case slices.ContainsFunc(copying, showsCopyLag) && !vanished(n):
 			continue
 		case !runsAggregator(n):
 			objection.Unsure = true
@@ -80,7 +81,11 @@ func showsCopyLag(n node) bool {
 	return n.Report.GetClock().AsTime().Sub(n.Report.GetStartedAt().AsTime()) >= copyLagShownAfter
 }
 
-// unsentRecords objects to erasing a node whose own records have not reached an aggregator.
+// vanished reports whether a node has stopped reporting without a clean shutdown. It may have gone on
+// writing or storing records behind a cut link.
+func vanished(n node) bool { return !n.Live && !n.Leader && !n.Node.AuditLogEnd.GetClosed() }
+
+// unsentRecords objects to erasing a node whose own records may not have reached an aggregator.
 func (o outage) unsentRecords() (objections []Objection) {
 	aggregators := withRole(o.members, iapmeshv1.Role_ROLE_AGGREGATOR)
 	canUpload := slices.ContainsFunc(aggregators, runsAggregator)
@@ -88,18 +93,27 @@ func (o outage) unsentRecords() (objections []Objection) {
 	for _, n := range o.erased {
 		end := n.Node.AuditLogEnd
 		stuck := time.Duration(n.Report.GetAuditLagMs())*time.Millisecond >= uploadsStuckAfter
-		if end.GetStored() >= end.GetSize() || canUpload && !stuck && !end.GetClosed() {
-			continue
-		}
+		unsent := end.GetStored() < end.GetSize() && (stuck || !canUpload || end.GetClosed())
 
-		remedy := "Keep it running until an aggregator has them."
-		if len(aggregators) == 0 {
-			remedy = "Add an aggregator first."
-		} else if !health.IsUp(n) {
-			remedy = "Start it, so that it can upload them."
+		objection := Objection{Code: UnsentRecords,
+			Text: "Node " + n.Node.Name + " has audit records that no aggregator has received. "}
+		switch {
+		case o.status.WithoutLeader && n.Live, !verify.MakesDecisions(n.Node):
+			continue
+		case o.status.WithoutLeader, !unsent && vanished(n):
+			objection.Unsure = true
+			objection.Text = "Node " + n.Node.Name + " is not reporting, and may have audit records that no " +
+				"aggregator has received. Unless its disk is lost, start or reconnect it first."
+		case !unsent:
+			continue
+		case len(aggregators) == 0:
+			objection.Text += "Add an aggregator first."
+		case health.IsUp(n):
+			objection.Text += "Keep it running until an aggregator has them."
+		default:
+			objection.Text += "Start it, so that it can upload them."
 		}
-		objections = append(objections, Objection{Code: AuditRecords,
-			Text: "Node " + n.Node.Name + " has audit records that no aggregator has received. " + remedy})
+		objections = append(objections, objection)
 	}
 	return objections
 }

@@ -26,11 +26,12 @@ type Code string
 
 // The values of Code.
 const (
-	Quorum       Code = "quorum"        // the other control nodes could not elect a leader
-	LastProxy    Code = "last_proxy"    // a region, or all users, would have no proxy
-	AuditRecords Code = "audit_records" // the only copy of audit records would be erased
-	NoLeader     Code = "no_leader"     // the node runs, and no leader can say whether the mesh needs it
-	UnknownNode  Code = "unknown_node"  // the mesh has never had such a node
+	Quorum        Code = "quorum"         // the other control nodes could not elect a leader
+	LastProxy     Code = "last_proxy"     // a region, or all users, would have no proxy
+	AuditRecords  Code = "audit_records"  // an aggregator with the only copy of audit records would be erased
+	UnsentRecords Code = "unsent_records" // a node would be erased with records that no aggregator has received
+	NoLeader      Code = "no_leader"      // the node runs, and no leader can say whether the mesh needs it
+	UnknownNode   Code = "unknown_node"   // the mesh has never had such a node
 )
 
 // Objection is a reason not to carry out a plan now.
@@ -57,7 +58,7 @@ type outage struct {
 func Judge(s *iapmeshv1.Status, p Plan) []Objection {
 	o := newOutage(s, p)
 	if s.WithoutLeader {
-		return slices.Concat(o.unknownNodes(p), o.withoutLeader())
+		return slices.Concat(o.unknownNodes(p), o.withoutLeader(), o.unsentRecords())
 	}
 	return slices.Concat(o.unknownNodes(p), o.quorum(), o.lastProxies(), o.auditCopies(), o.unsentRecords())
 }

@@ -98,7 +98,7 @@ func describe(s *iapmeshv1.Status, n *iapmeshv1.NodeStatus, word string) (known 
 
 type judgment struct {
 	mesh, stop, erase string
-	want              string // part of the only objection, as in "quorum: text" or "quorum?: text" if it is unsure
+	want              string // parts of the objections, as in "quorum: text; no_leader?: text of an unsure one"
 }
 
 func checkJudgments(t *testing.T, cases map[string]judgment) {
@@ -119,7 +119,7 @@ func checkJudgments(t *testing.T, cases map[string]judgment) {
 
 			var want []string
 			if tc.want != "" {
-				want = []string{tc.want}
+				want = strings.Split(tc.want, "; ")
 			}
 			matches := func(got, want string) bool {
 				code, text, _ := strings.Cut(want, ": ")
@@ -146,7 +146,7 @@ func TestJudgeKeepsQuorum(t *testing.T) {
 		"another is down":       {three + " down", "b", "", "quorum: control nodes are down: c"},
 		"another has stopped":   {three + " stopped", "b", "", "quorum: are down: c"},
 		"another is unreached":  {three + " unreached", "b", "", "quorum: are down: c"},
-		"the one that is down":  {mesh: three + " down", erase: "c"},
+		"the one that is down":  {mesh: three + " down stopped", erase: "c"},
 		"a proxy":               {mesh: "p proxy, " + three + " down", stop: "p"},
 		"a non-voter":           {mesh: "d control, " + three + " down", stop: "d"},
 		"a non-voter is down":   {mesh: three + ", d control down", stop: "b"},
@@ -178,7 +178,7 @@ func TestJudgeKeepsLastProxies(t *testing.T) {
 		"the other serves nobody":  {pair + " broken", "p", "", "last_proxy: are down: q"},
 		"the other has left":       {mesh: pair + " left", stop: "p"},
 		"the other is cut off":     {mesh: pair + " cut-off", stop: "p"},
-		"the one that is down":     {mesh: pair + " down", erase: "q"},
+		"the one that is down":     {mesh: pair + " down", stop: "q"},
 		"both are broken":          {mesh: "p proxy region=eu broken, q proxy region=eu broken", stop: "p"},
 		"a region's only proxy":    {mesh: pair, stop: "x"},
 		"the only proxy of all":    {mesh: "p proxy, s site down", stop: "p"},
@@ -205,11 +205,15 @@ func TestJudgeKeepsAuditRecords(t *testing.T) {
 		"it has just stopped":      {mesh: two + " stopped", erase: "m"},
 		"it has long been down":    {"l aggregator down, m aggregator lags=l", "", "l", "audit_records?: delete node l"},
 
+		"it has just vanished": {two + " down", "", "m", "audit_records?: delete node m"},
+
+		"a proxy is cut off":      {"l aggregator, p proxy cut-off", "", "p", "unsent_records?: reconnect it"},
+		"a proxy stopped cleanly": {mesh: "l aggregator, p proxy down stopped", erase: "p"},
 		"records in transit":      {mesh: "l aggregator, p proxy unsent", erase: "p"},
-		"uploads are stuck":       {"l aggregator, p proxy unsent stuck", "", "p", "audit_records: Keep it running"},
-		"the aggregator is down":  {"l aggregator down, p proxy unsent", "", "p", "audit_records: Keep it running"},
-		"it stopped with records": {"l aggregator, p proxy unsent stopped", "", "p", "audit_records: Start it"},
-		"no aggregator":           {"p proxy unsent", "", "p", "audit_records: Add an aggregator"},
+		"uploads are stuck":       {"l aggregator, p proxy unsent stuck", "", "p", "unsent_records: Keep it running"},
+		"the aggregator is down":  {"l aggregator down, p proxy unsent", "", "p", "unsent_records: Keep it running"},
+		"it stopped with records": {"l aggregator, p proxy unsent stopped", "", "p", "unsent_records: Start it"},
+		"no aggregator":           {"p proxy unsent", "", "p", "unsent_records: Add an aggregator"},
 		"all records are stored":  {mesh: "l aggregator down, p proxy", erase: "p"},
 	})
 }
@@ -220,12 +224,13 @@ func TestJudgeWithoutLeaderLetsOnlyDownNodesGo(t *testing.T) {
 
 	checkJudgments(t, map[string]judgment{
 		"a running node":          {mesh, "a", "", "no_leader: these nodes run: a"},
-		"a node that is down":     {mesh: mesh, erase: "b"},
+		"a node that is down":     {mesh, "", "b", "unsent_records?: Unless its disk is lost"},
 		"two that are down stop":  {mesh: mesh, stop: "b c"},
-		"two are erased":          {mesh, "", "b c", "quorum: the quorum cannot return"},
+		"two are erased":          {mesh, "", "b c", "quorum: cannot return; unsent_records?: Node b; unsent_records?: Node c"},
 		"a proxy does not answer": {mesh + ", p proxy down", "p", "", "no_leader?: may be running: p"},
-		"the only aggregator":     {mesh + " aggregator", "", "c", "audit_records: no other aggregator stays"},
-		"another aggregator runs": {mesh: "l aggregator, " + mesh + " aggregator", erase: "c"},
+		"the only aggregator": {mesh + " aggregator", "", "c",
+			"audit_records: no other aggregator stays; unsent_records?: Node c"},
+		"another aggregator runs": {"l aggregator, " + mesh + " aggregator", "", "c", "unsent_records?: Node c"},
 	})
 }
 

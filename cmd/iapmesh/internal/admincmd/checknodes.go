@@ -2,6 +2,7 @@ package admincmd
 
 import (
 	"context"
+	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -23,10 +24,12 @@ machines. The command changes nothing. It exits with status 1, and says how to p
   - an erased node may have the only copy of audit records.
 
 The only control node, and a region's only proxy, may stop, because waiting would not help. Without a
-leader, only a node that is down may stop or be erased. The Terraform modules run this check for you.`,
+leader, only a node that is down may stop. A fault shows only after about 20 seconds. The Terraform
+module "hosts" runs this check for you.`,
 		Example: `  iapmesh check nodes --stop eu-1 && ssh eu-1 reboot
   iapmesh check nodes --erase log-1,proxy-3 -o json`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
+			plan = disruption.Plan{Stop: distinctNames(plan.Stop), Erase: distinctNames(plan.Erase)}
 			if len(plan.Stop)+len(plan.Erase) == 0 {
 				return cli.Usagef("name the nodes with --stop or --erase")
 			}
@@ -37,6 +40,13 @@ leader, only a node that is down may stop or be erased. The Terraform modules ru
 	cmd.Flags().StringSliceVar(&plan.Stop, "stop", nil, "`NODES` that stop and return with their data, by name or ID")
 	cmd.Flags().StringSliceVar(&plan.Erase, "erase", nil, "`NODES` whose disks are erased, by name or ID")
 	return cmd
+}
+
+// distinctNames cleans up a list such as "eu-1, us-1,".
+func distinctNames(list []string) []string {
+	names := strings.Fields(strings.Join(list, " "))
+	slices.Sort(names)
+	return slices.Compact(names)
 }
 
 // nodeCheck is the JSON output of "iapmesh check nodes".

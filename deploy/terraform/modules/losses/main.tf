@@ -42,6 +42,8 @@ resource "terraform_data" "refusal" {
         for name in setintersection(local.refused, keys(var.accept_loss)) :
         "The confirmation of \"${name}\" has expired, or is not a time within the next 24 hours."
         ], [
+        for name in setsubtract(keys(var.accept_loss), keys(var.losses)) : "accept_loss names \"${name}\", which is not a loss of this plan."
+        ], [
         "To go ahead anyway, confirm the loss. The confirmation expires at the time that it gives:",
         "  accept_loss = { ${join(", ", [for name in keys(var.losses) : "${jsonencode(name)} = \"${local.latest_expiry}\""])} }",
       ]))

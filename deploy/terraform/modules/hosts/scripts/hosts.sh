@@ -69,7 +69,7 @@ await() {
 	shift
 	until "$@" 2>"$here/why"; do
 		stop_if_orphaned
-		[ $SECONDS -lt $deadline ] || die "gave up after $timeout s of waiting until $what. $(cat "$here/why")"
+		[ $SECONDS -lt $deadline ] || die "gave up after $timeout s of waiting until $what. $(grep -v '^{' "$here/why")"
 		sleep 1
 	done
 }

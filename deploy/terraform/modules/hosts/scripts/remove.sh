@@ -106,6 +106,7 @@ confirm_destroy() {
 	[ -n "$domain" ] || [ -e "$profile" ] || return 0 # without a profile, no node can be removed
 	[ -n "$domain" ] || domain=$(jq -er .trust_domain "$profile")
 
+	[ "${IAPMESH_DESTROY:-$domain}" = "$domain" ] || say "IAPMESH_DESTROY is set, but not to the mesh's trust domain"
 	[ "${IAPMESH_DESTROY:-}" = "$domain" ] || die "this would erase ALL nodes of this module, even if -target names a single" \
 		"machine. No node was changed. To remove one host, delete it from hosts and apply. To erase all nodes, repeat the" \
 		"command with IAPMESH_DESTROY=$domain"

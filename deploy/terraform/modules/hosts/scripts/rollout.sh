@@ -267,4 +267,5 @@ rollout() {
 		done
 	fi
 	report "All other hosts are up to date."
+	for host in $names; do rm -f "$replaced_controls/$host"; done
 }

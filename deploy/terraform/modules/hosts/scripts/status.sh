@@ -39,12 +39,14 @@ check_profile() {
 	jq -e .mesh "$profile" >/dev/null 2>&1 || die "$profile is not a profile. Move it away, and put an owner's profile there if you have one"
 }
 
-# may --stop|--erase [CONDITION] reports whether iapmesh check nodes has no objection to that for the current host. Only
-# the objections that meet the jq CONDITION count. They are left in $here/objections, which is missing if the mesh did
-# not answer. $here/why has the explanation.
+about_records='(.code == "audit_records" or .code == "unsent_records")'
+
+# may --stop|--erase [CONDITION [NAMES]] reports whether iapmesh check nodes has no objection to that, by default for the
+# current host. Only the objections that meet the jq CONDITION count. They are left in $here/objections, which is missing
+# if the mesh did not answer. $here/why has the explanation.
 may() {
 	rm -f "$here/objections"
-	admin check nodes "$1" "$name" -o json 2>&1 >"$here/answer" | grep -v '^{' >"$here/why" || true
+	admin check nodes "$1" "${3:-$name}" -o json 2>&1 >"$here/answer" | grep -v '^{' >"$here/why" || true
 	[ -s "$here/answer" ] || return 1
 	jq "[.objections[] | select(.code != \"unknown_node\" and (${2:-true}))]" "$here/answer" >"$here/objections" &&
 		jq -r 'map(.text) | join(" ")' "$here/objections" >"$here/why" &&
@@ -108,7 +110,7 @@ require_successors() {
 
 # require_copies fails if the node is known to have the only copy of audit records.
 require_copies() {
-	loss_accepted || briefly may --erase '.code == "audit_records" and (.unsure | not)' ||
+	loss_accepted || briefly may --erase "$about_records and (.unsure | not)" ||
 		die "it stays in the mesh. $(cat "$here/why") $(loss_hint)"
 }
 
