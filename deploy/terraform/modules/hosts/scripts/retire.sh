@@ -95,7 +95,11 @@ retire_stopped() {
 	await_erasable "$about_records"
 	must stop
 	! has_role control || sleep "$(short_wait)"
-	! read_status 2>/dev/null || confirm_stop
+	if read_status 2>/dev/null; then
+		confirm_stop
+	else
+		say "warning: no leader has recorded the end of its audit log, so iapmesh verify audit fails until you accept that"
+	fi
 }
 
 retire_unreachable() {
