@@ -118,9 +118,10 @@ func awsEdits() []awsEdit {
 		{input: "regions.control_nodes", name: "move to another zone", regionRefused: "EBS cannot attach it",
 			locals: `us = { control_nodes = { a = ` + nodes + `, b = ` + otherZone + ` } }`},
 		{input: "regions.control_nodes", name: "move two", loses: "Only 1 of 3 control nodes",
-			locals: moveTwo, destroys: bothMachines},
+			locals: moveTwo, destroys: bothMachines, closes: "us-east-1 control"},
 
-		{input: "skip_plan_checks", name: "move two", module: skip, locals: moveTwo, destroys: bothMachines},
+		{input: "skip_plan_checks", name: "move two", module: skip, locals: moveTwo, destroys: bothMachines,
+			closes: "us-east-1 control"},
 		{input: "skip_plan_checks", name: "remove", module: skip, loses: deleteNodeFirst, destroys: nodeB,
 			locals: `us = { control_nodes = { a = ` + nodes + ` } }`},
 		{input: "skip_plan_checks", name: "domain", module: skip + `domain = "other.example.com"`,
