@@ -102,6 +102,10 @@ func (c *cluster) liftBlock(user string) {
 	for _, r := range c.model.blocksOf(user) {
 		r.void = true
 	}
+	// Lifting any revocation of a user also ends the sessions that began before the lift.
+	markUnspecified(slices.DeleteFunc(c.model.labelled("user:"+user), func(cred *credential) bool {
+		return !cred.isSession()
+	}))
 	c.awaitRollout(resp.Rollout)
 }
 

@@ -103,11 +103,11 @@ func (c *cluster) dependsOnLeader() bool {
 	return c.controls[0].etcd != nil && slices.ContainsFunc(c.controls, isNewer)
 }
 
-// readmitControls releases the quarantined control nodes that the snapshot lacks, and waits for their group
-// keys, as the warning instructs.
+// readmitControls releases the quarantined control nodes, and waits for their group keys, as the warning
+// instructs. A restore quarantines a node that the snapshot lacks, and can bring back an earlier quarantine.
 func (c *cluster) readmitControls() {
 	for _, m := range c.controls {
-		if !c.dependsOnLeader() || m.Node().State != iapmeshv1.NodeState_NODE_STATE_QUARANTINED {
+		if m.etcd == nil || m.Node().State != iapmeshv1.NodeState_NODE_STATE_QUARANTINED {
 			continue
 		}
 		mustCall(c, iapmeshv1.NodeServiceClient.ReleaseNode,
