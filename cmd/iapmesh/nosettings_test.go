@@ -15,7 +15,7 @@ import (
 // lists.
 func TestEveryReadCommandIsTestedWithoutSettings(t *testing.T) {
 	t.Parallel()
-	local := []string{"dev", "setup", "check", "validate", "test policy", "explain policy", "generate key",
+	local := []string{"dev", "setup", "validate", "test policy", "explain policy", "generate key",
 		"rotate seal", "recover", "recover admin", "version"}
 	needSignIn := []string{"login", "token", "connect", "ssh-config", "kubeconfig", "request", "get requests",
 		"describe request", "approve request", "refuse request", "admin login", "admin logout"}
