@@ -167,6 +167,18 @@ func Decode(body []byte) (Record, error) {
 // server without acting for a user. Its value says who started the check: "doctor" or "mesh".
 const DetailLoginCheck = "login_check"
 
+// DetailLogin has the value LoginPending in a decision that allows an SSH or database account, because the
+// server can still reject the login. If the server accepts it, the connection's next event, or else its
+// outcome, confirms the login (see ConfirmsLogin). Release 0.8 and earlier wrote neither.
+const (
+	DetailLogin  = "login"
+	LoginPending = "pending"
+)
+
+// ConfirmsLogin reports whether the record proves that a server accepted a login to the account in its
+// details. Policies then lists the policies that allowed the account at the time of the record.
+func (r *Record) ConfirmsLogin() bool { return r.Kind == KindOutcome && len(r.Policies) > 0 }
+
 // Detail keys with which a proxy describes a refused token whose signature was valid. The subject is not in
 // Record.Actor, because the caller was not authenticated and must not use the spool space reserved for users.
 const (

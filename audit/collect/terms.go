@@ -47,7 +47,7 @@ const (
 	termRevoked = 'w' // a session that was revoked
 	termOther   = 'x' // a record that the index does not describe, so every search reads it
 
-	termsVersion = "5"
+	termsVersion = "6"
 	// maxTerm limits the length of a term. A record with a longer term is indexed only under termOther, so that
 	// a compromised node cannot exhaust memory.
 	maxTerm = 1024
@@ -181,23 +181,32 @@ func (l *termList) of(r *audit.Record) [][]byte {
 		times := strconv.FormatUint(min(facts.Refusals, math.MaxUint32), 10)
 		l.end(appendValues(appendMinute(l.begin(termRefusal).bytes, r.Time), facts.Route, r.Region, name, times))
 	}
-	if r.Kind == audit.KindDecision && r.Decision == audit.Allow && who.Subject != "" && r.Route != "" {
+	if who.Subject != "" && r.Route != "" && isUse(r) {
 		l.addUse(r)
 	}
 	return l.terms
 }
 
-// addUse adds a termOpened term for each policy that allowed a request. The tunnel to an SSH or database
-// server is not use, because it is allowed before the login, which may still be refused. Neither is a
-// tunnel that is relayed to another node: its protocol is not recorded, and that node records its own
-// decision.
+// isUse reports whether a record shows that its actor used its route.
+//
+// For SSH and databases, that is the record that confirms a login. Older proxies confirm no logins, so their
+// decision on the account counts instead. The tunnel never counts, because it is allowed before the login.
+// Neither does a tunnel that is relayed to another node: its protocol is not recorded, and that node records
+// its own decision.
+func isUse(r *audit.Record) bool {
+	switch {
+	case r.Kind != audit.KindDecision || r.Decision != audit.Allow:
+		return r.ConfirmsLogin()
+	case r.Detail["account"] != "":
+		return r.Detail[audit.DetailLogin] != audit.LoginPending
+	}
+	relayed := r.Method == http.MethodConnect && strings.HasPrefix(r.Destination, "node://")
+	return !relayed && !scheme.Of(r.Destination).Gateway
+}
+
+// addUse adds a termOpened term for each policy that allowed a request.
 func (l *termList) addUse(r *audit.Record) {
 	account := r.Detail["account"]
-	relayed := r.Method == http.MethodConnect && strings.HasPrefix(r.Destination, "node://")
-	if account == "" && (relayed || scheme.Of(r.Destination).Gateway) {
-		return
-	}
-
 	policies := r.Policies
 	if len(policies) == 0 {
 		policies = []string{""}

@@ -80,3 +80,39 @@ func TestLastOpenedCountsLoginsByAccountButNotTunnels(t *testing.T) {
 		}
 	}
 }
+
+func TestLastOpenedCountsOnlyLoginsThatServerAccepted(t *testing.T) {
+	t.Parallel()
+	begin := time.Now().Add(-time.Minute).Truncate(time.Second)
+	a, w := newArchiveFixture(t, nil), &writtenRun{node: "n1", run: audit.Run(begin.UnixMilli() << 16)}
+	write := func(r audit.Record, account string) {
+		r.Time, r.Route, r.Actor.Subject = begin, "db", "okta/ana"
+		r = r.With("account", account)
+		w.bodies = append(w.bodies, r.AppendJSON(nil))
+	}
+	allowed := audit.Record{Kind: audit.KindDecision, Decision: audit.Allow, Policies: []string{"db#0"}}
+	confirmed := audit.Record{Kind: audit.KindOutcome, Policies: []string{"db#0"}}
+
+	for _, account := range []string{"rejected", "by-event", "by-outcome"} {
+		write(allowed.With(audit.DetailLogin, audit.LoginPending), account)
+	}
+	write(audit.Record{Kind: audit.KindOutcome}.With(audit.DetailEvent, "connect"), "rejected")
+	write(audit.Record{Kind: audit.KindOutcome, Reason: "the database refused the login"}, "rejected")
+	write(confirmed.With(audit.DetailEvent, "logged_in"), "by-event")
+	write(confirmed, "by-outcome")
+	write(allowed, "release-0.8")
+	w.send(t, a.Aggregator, 0, len(w.bodies))
+
+	for _, after := range []time.Duration{0, 2 * time.Hour} { // first with segments, then with packs
+		a.archive(t, after)
+		all, _, err := a.LastOpened(t.Context(), "", "", true)
+		var got []string
+		for _, o := range all {
+			got = append(got, o.Account+" "+o.Policy)
+		}
+		slices.Sort(got)
+		if want := []string{"by-event db#0", "by-outcome db#0", "release-0.8 db#0"}; err != nil || !slices.Equal(got, want) {
+			t.Errorf("LastOpened = %q, %v; want %q", got, err, want)
+		}
+	}
+}

@@ -113,7 +113,7 @@ func (x *exchange) runGateway(serve gateway.Func, t *tunnel.Tunnel, server net.C
 	defer server.Close()
 	defer close(returned)
 
-	login := watchLogin(s)
+	login := watchLogin(s, x.permit.LoggedIn)
 	if err = serve(s); err != nil {
 		x.outcome.Reason = err.Error()
 	}

@@ -55,12 +55,16 @@ type loginWatcher struct {
 	authorized, loggedIn, failed bool
 }
 
-// watchLogin installs a loginWatcher on s and returns it. It must be called after s.OnLogin is set.
-func watchLogin(s *gateway.Stream) *loginWatcher {
+// watchLogin installs a loginWatcher on s and returns it. It must be called after s.OnLogin is set. The
+// watcher calls accepted when the server accepts the login.
+func watchLogin(s *gateway.Stream, accepted func()) *loginWatcher {
 	w, next := &loginWatcher{Permit: s.Permit}, s.OnLogin
 	s.Permit = w
 	s.OnLogin = func(account string, worked bool, risk probe.Risk) {
 		w.loggedIn, w.failed = worked, !worked
+		if worked {
+			accepted()
+		}
 		if next != nil {
 			next(account, worked, risk)
 		}

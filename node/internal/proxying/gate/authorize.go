@@ -3,6 +3,7 @@ package gate
 import (
 	"strings"
 
+	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/node/session"
 	"github.com/iapmesh/iapmesh/policy"
@@ -48,8 +49,10 @@ func (p *Permit) Authorize(op policy.Operation) error {
 	}
 
 	p.authorized.Store(&r)
+	p.login.Store(&login{op.Account, v.Policies})
 	var own trail
 	own.begin(g, &r, &v, now)
+	addDetail(own.held, audit.DetailLogin, audit.LoginPending)
 	if err := own.sync(g.await); err != nil {
 		return err
 	}
@@ -62,6 +65,28 @@ func (p *Permit) Authorize(op policy.Operation) error {
 		}
 	}
 	return p.Err()
+}
+
+// login is the account that Authorize has allowed, and the policies that currently allow it.
+type login struct {
+	account  string
+	policies []string
+}
+
+// LoggedIn reports that the server has accepted the account that Authorize allowed. The next event, or else
+// the outcome, confirms the login in the audit log.
+func (p *Permit) LoggedIn() { p.unconfirmed.Store(true) }
+
+// confirmLogin makes rec confirm a login that no record has confirmed yet, and reports whether it did.
+func (t *trail) confirmLogin(rec *audit.Record) bool {
+	l := t.login.Load()
+	if l == nil || !t.unconfirmed.Load() {
+		return false
+	}
+
+	*rec = rec.With("account", l.account)
+	rec.Policies = l.policies
+	return true
 }
 
 // current returns the request, including the operation that Authorize has allowed, if any.

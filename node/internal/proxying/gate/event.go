@@ -84,9 +84,13 @@ func (p *Permit) writeEvents(events []Event) error {
 			p.nameTarget(&rec, &decision)
 		}
 
+		confirms := p.confirmLogin(&rec)
 		ticket, err := g.cfg.Spool.Append(&rec)
 		if err != nil {
 			return err
+		}
+		if confirms {
+			p.unconfirmed.Store(false)
 		}
 
 		p.count(e)

@@ -148,12 +148,16 @@ func (p *Permit) decideAs(who *session.Session, view *state.View) error {
 		return session.ErrRouteGone
 	}
 	now := p.gate.cfg.Now()
-	v := p.gate.decide(p.current(), p.asOpened(who, now), view, route, now)
+	asked := p.current()
+	v := p.gate.decide(asked, p.asOpened(who, now), view, route, now)
 	if v.needsGroups(p.request.Host, who, view, route, now) {
 		return ErrStaleGroups
 	}
 	if v.err != nil && !errors.Is(v.err, ErrStale) || p.member.lost(v.held) {
 		return ErrDenied
+	}
+	if v.err == nil && asked.Op.Account != "" { // policy IDs are positions, so they may have changed
+		p.login.Store(&login{asked.Op.Account, v.Policies})
 	}
 	return v.err
 }

@@ -46,6 +46,9 @@ type trail struct {
 	settled atomic.Bool // settled is set once sync no longer needs to wait for the record.
 	denied  bool
 
+	unconfirmed atomic.Bool           // the server has accepted a login, and no record says so yet
+	login       atomic.Pointer[login] // nil unless Authorize has allowed an account
+
 	mu        sync.Mutex
 	held      *audit.Record // the decision's record, until it is appended
 	forwarded bool          // the application may have received the request
@@ -151,7 +154,8 @@ func (t *trail) Close(o Outcome) {
 	_ = t.append() // append itself counts a missing record
 	onSchedule := o
 	onSchedule.Duration = t.expected.Duration
-	if t.ticket == (spool.Ticket{}) || onSchedule == t.expected && o.Duration-t.expected.Duration < onTime {
+	asExpected := onSchedule == t.expected && o.Duration-t.expected.Duration < onTime
+	if t.ticket == (spool.Ticket{}) || asExpected && !t.unconfirmed.Load() {
 		return
 	}
 	cfg, r := &t.gate.cfg, t.request
@@ -166,6 +170,7 @@ func (t *trail) Close(o Outcome) {
 	var decision audit.Record
 	t.gate.describe(&decision, r, audit.Allow, rec.Time)
 	auditfacts.CopyRequest(&rec, &decision)
+	t.confirmLogin(&rec)
 	if t.denied {
 		rec = rec.With(auditfacts.DetailDenied, "yes")
 	}
