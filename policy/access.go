@@ -293,21 +293,29 @@ func (s *Set) SameAccess(route string, who *identity.Identity) string {
 		return ""
 	}
 
-	key := who.Provider() // names cannot contain the control characters used as separators
-	if s.blindAt(rt, who) {
-		key += "\t?" + who.GroupsAmong
+	// An access review calls this for each user and route, so the key is built in one buffer.
+	key := append(make([]byte, 0, 128), who.Provider()...)
+	add := func(separator, text string) { // names cannot contain these control characters
+		key = append(append(key, separator...), text...)
 	}
-	for _, group := range s.Matched(route, slices.Concat(who.Groups, who.Temporary)) {
-		key += "\t" + group
+	if s.blindAt(rt, who) {
+		add("\t?", who.GroupsAmong)
+	}
+	for _, groups := range [][]string{who.Groups, who.Temporary} {
+		for _, group := range s.Matched(route, groups) {
+			add("\t", group)
+		}
 	}
 	for _, part := range s.index.parts(rt, who.Groups) {
-		key += "\v" + part
+		add("\v", part)
 	}
 
 	for _, b := range rt.buckets {
-		key += "\r" + b.userTests.key(who)
+		add("\r", b.userTests.key(who))
 	}
-	return key + "\f" + rt.emailsKey(who.Email) + "\f" + rt.emailsKey(who.UnverifiedEmail)
+	add("\f", rt.emailsKey(who.Email))
+	add("\f", rt.emailsKey(who.UnverifiedEmail))
+	return string(key)
 }
 
 // readsUser reports whether a policy depends on anything about a user other than their groups.

@@ -106,11 +106,12 @@ func (w *writtenRun) send(t testing.TB, a *collect.Aggregator, from, to int) {
 	}
 
 	frames := audit.AppendFrame(nil, audit.EdgeOf(w.run, tree))
-	now := time.Now().Truncate(time.Second) // whole seconds keep the length of checkpoints, and so of segments, constant
+	now := time.Now().Truncate(time.Second)  // whole seconds keep the length of checkpoints, and so of segments, constant
+	perCheckpoint := max(37, (to-from)/2000) // each checkpoint costs a signature and a sync
 	var in []*iapmeshv1.ShipRequest
 	for seq := from; seq < to; seq++ {
 		frames = audit.AppendFrame(frames, audit.Frame{Run: w.run, Seq: uint64(seq), Body: w.bodies[seq]})
-		if tree.Append(audit.LeafHash(w.bodies[seq])); seq%37 != 0 && seq < to-1 {
+		if tree.Append(audit.LeafHash(w.bodies[seq])); seq%perCheckpoint != 0 && seq < to-1 {
 			continue
 		}
 		note := must.Get(audit.Checkpoint{Mesh: "m", Node: w.node, Run: w.run, Size: tree.Size(), Root: tree.Root(),

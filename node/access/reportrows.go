@@ -93,11 +93,14 @@ func (r *Report) WriteCSV(w io.Writer) error {
 	header := []string{"kind", "name", "subject", "route", "account", "rule", "why", "granted_by", "granted_at",
 		"granted_in", "last_used_at", "used", "signed_in_at", "note"}
 	out := csv.NewWriter(w)
+	above, escaped := make([]string, len(header)), make([]string, len(header))
 	write := func(cells ...string) {
 		for i, text := range cells {
-			cells[i] = auditread.CSVText(text)
+			if text != above[i] { // most cells repeat the cell above
+				above[i], escaped[i] = text, auditread.CSVText(text)
+			}
 		}
-		_ = out.Write(cells) // out.Error reports the first error
+		_ = out.Write(escaped) // out.Error reports the first error
 	}
 	remarks := func(kind string, texts []string) {
 		for _, text := range texts {
@@ -109,16 +112,30 @@ func (r *Report) WriteCSV(w io.Writer) error {
 
 	write(header...)
 	remarks("INCOMPLETE", r.Incomplete)
+	var granted, lastUsed, signedIn timeColumn
 	for _, row := range r.Rows {
 		write(row.Kind, row.Name, row.Subject, row.Route, row.Account, row.Rule, row.Why, row.GrantedBy,
-			csvTime(row.GrantedAt), row.GrantedIn, csvTime(row.LastUsedAt), row.Used, csvTime(row.SignedInAt),
-			row.Note)
+			granted.format(row.GrantedAt), row.GrantedIn, lastUsed.format(row.LastUsedAt), row.Used,
+			signedIn.format(row.SignedInAt), row.Note)
 	}
 	remarks("NOTE", append([]string{"The period is from " + csvTime(r.Since) + " to " + csvTime(r.At) + "."},
 		r.Notes...))
 
 	out.Flush()
 	return out.Error()
+}
+
+// timeColumn formats the times of one column, and remembers the last one.
+type timeColumn struct {
+	at   time.Time
+	text string
+}
+
+func (c *timeColumn) format(at time.Time) string {
+	if !at.Equal(c.at) {
+		c.at, c.text = at, csvTime(at)
+	}
+	return c.text
 }
 
 func csvTime(t time.Time) string {
