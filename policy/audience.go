@@ -51,6 +51,44 @@ func (s *Set) Audience(route string) Audience {
 	return out
 }
 
+// GroupPermit is a permit that refers to groups.
+type GroupPermit struct {
+	Policy string // policy ID
+	Groups []string
+}
+
+// GroupPermits returns the permits of a route that refer to both users and groups, by each subject and each
+// lowercase email address that they name. A permit may name a user in order to exclude them.
+func (s *Set) GroupPermits(route string) map[string][]GroupPermit {
+	rt := s.routes[route]
+	if rt == nil {
+		return nil
+	}
+
+	out := map[string][]GroupPermit{}
+	for _, r := range rt.rules() {
+		groups := map[string]bool{}
+		groupsIn(r.tree, groups)
+		if r.tree.Effect != ast.EffectPermit || len(groups) == 0 {
+			continue
+		}
+
+		var users userTests
+		users.add(r)
+		if r.emails != nil {
+			for _, email := range r.emails.written {
+				users.addName(cleanEmail(email))
+			}
+		}
+		permit := GroupPermit{Policy: string(r.id), Groups: sortedKeys(groups)}
+		for name := range users.names {
+			out[name] = append(out[name], permit)
+		}
+	}
+	delete(out, "")
+	return out
+}
+
 // userTests holds the tests that a set of rules applies to a user's subject and email address. It excludes
 // short-form email lists, which emailsKey handles.
 type userTests struct {

@@ -117,6 +117,8 @@ type reviewedRoute struct {
 	*resource.Route
 	request policy.Request
 	permits map[string][]*permit // by evaluator.sameAccess
+
+	groupPermits map[string][]policy.GroupPermit // by the subject or email address that they name
 }
 
 // permit is one rule that lets a class of users access a route, with one account if the route has accounts.
@@ -140,7 +142,8 @@ type tracedGrant struct {
 func (r *reporter) prepare(route *resource.Route) *reviewedRoute {
 	request := r.evaluator.request(route, &iapmeshv1.SignIn{Identity: new(iapmeshv1.UserIdentity)})
 	request.Anonymous = false
-	return &reviewedRoute{Route: route, request: *request, permits: map[string][]*permit{}}
+	return &reviewedRoute{Route: route, request: *request, permits: map[string][]*permit{},
+		groupPermits: r.evaluator.config.Policy.GroupPermits(route.Name)}
 }
 
 // permitsOf returns the rules that let a caller access a route.
@@ -178,55 +181,93 @@ func (r *reporter) permitsOf(who *identity.Identity, route *reviewedRoute) []*pe
 // addRows adds the rows of one person or service on one route.
 func (r *reporter) addRows(who *reviewee, route *reviewedRoute) {
 	caller := who.as(route.Route)
-	uses, first := who.uses[route.Name], len(r.out.Rows)
+	first := len(r.out.Rows)
 	for _, p := range r.permitsOf(caller, route) {
-		names := r.history.namesIn(p.Policy, caller, p.Groups, p.account)
-		key := grantKey{p, strings.Join(names, "\n")}
-		g := r.grants[key]
-		if g == nil {
-			g = r.grant(route.Route, p, names)
-			r.grants[key] = g
-		}
-
-		row := ReportRow{Grantee: &who.Grantee, Grant: who.membershipGrant(&g.Grant, p.Groups), Account: p.account}
-		if p.account == policy.OwnAccount {
-			row.Account, _ = route.OwnAccount(caller)
-		}
-		r.use.judge(&row, uses, &g.trace, p)
-		r.add(row, who.note)
+		r.addRow(who, caller, route, p)
 	}
 
 	if who.dormant {
-		r.addUncertainRows(who, route.Route, first)
+		r.addNamedRows(who, route, first)
+		r.addUsedRows(who, route.Route, first)
 	}
 }
 
-// addUncertainRows adds a dormant person's access that depends on their groups, which the mesh no longer
-// knows: the rules that they used in the period. Their other rows start at index first.
-func (r *reporter) addUncertainRows(who *reviewee, route *resource.Route, first int) {
-	add := func(rule, account string) {
-		if slices.ContainsFunc(r.out.Rows[first:], func(row ReportRow) bool {
-			return (rule == "" || row.Rule == rule) && (account == "" || row.Account == account)
-		}) {
-			return
+func (r *reporter) addRow(who *reviewee, caller *identity.Identity, route *reviewedRoute, p *permit) {
+	names := r.history.namesIn(p.Policy, caller, p.Groups, p.account)
+	key := grantKey{p, strings.Join(names, "\n")}
+	g := r.grants[key]
+	if g == nil {
+		g = r.grant(route.Route, p, names)
+		r.grants[key] = g
+	}
+
+	row := ReportRow{Grantee: &who.Grantee, Grant: who.membershipGrant(&g.Grant, p.Groups),
+		Account: route.accountOf(caller, p)}
+	r.use.judge(&row, who.uses[route.Name], &g.trace, p)
+	r.add(row, who.note)
+}
+
+// accountOf returns the name of the account that a permit gives a caller.
+func (route *reviewedRoute) accountOf(caller *identity.Identity, p *permit) string {
+	if p.account != policy.OwnAccount {
+		return p.account
+	}
+	name, _ := route.OwnAccount(caller)
+	return name
+}
+
+// hasRow reports whether a row from index first on has the rule and the account. An empty value matches any.
+func (r *reporter) hasRow(first int, rule, account string) bool {
+	return slices.ContainsFunc(r.out.Rows[first:], func(row ReportRow) bool {
+		return (rule == "" || row.Rule == rule) && (account == "" || row.Account == account)
+	})
+}
+
+// addNamedRows adds the rules that name a dormant person, but that also require a group. The mesh no longer
+// knows the person's groups, so it tries each group in the rule, and then all of them. The person's other
+// rows start at index first.
+func (r *reporter) addNamedRows(who *reviewee, route *reviewedRoute, first int) {
+	email := strings.ToLower(who.identity.Email)
+	for _, named := range slices.Concat(route.groupPermits[who.Subject], route.groupPermits[email]) {
+		standing := slices.DeleteFunc(slices.Clone(named.Groups), func(group string) bool {
+			return strings.HasPrefix(group, identity.TemporaryPrefix)
+		})
+
+		for _, groups := range append(slices.Collect(slices.Chunk(standing, 1)), standing) {
+			member := *who.as(route.Route)
+			member.Groups = groups
+			for _, p := range r.permitsOf(&member, route) {
+				if p.Policy == named.Policy && !r.hasRow(first, p.Policy, route.accountOf(&member, p)) {
+					r.addRow(who, &member, route, &permit{Term: p.Term, account: p.account, text: "if still " + p.text})
+				}
+			}
+		}
+	}
+}
+
+// addUsedRows adds the other rules that a dormant person used in the period. The person's other rows start at
+// index first.
+func (r *reporter) addUsedRows(who *reviewee, route *resource.Route, first int) {
+	for _, o := range who.uses[route.Name] {
+		at := state.Time(o.At)
+		if at.Before(r.out.Since) {
+			continue
+		}
+		rule := r.history.ruleToday(route.Name, o.Policy, at)
+		if r.hasRow(first, rule, o.Account) {
+			continue
 		}
 
-		p := &permit{Policy: rule, account: account, text: "a rule that is unknown or no longer exists"}
+		p := &permit{Policy: rule, account: o.Account, text: "a rule that is unknown or no longer exists"}
 		for _, term := range r.evaluator.config.Policy.Terms(route.Name) {
 			if term.Policy == rule {
 				p.text = "if still " + ruleText(term)
 			}
 		}
 		g := r.grant(route, p, r.history.namesIn(rule, nil, nil, ""))
-		row := ReportRow{Grantee: &who.Grantee, Grant: &g.Grant, Account: account}
+		row := ReportRow{Grantee: &who.Grantee, Grant: &g.Grant, Account: o.Account}
 		r.use.judge(&row, who.uses[route.Name], &g.trace, p)
 		r.add(row, who.note)
-	}
-
-	for _, o := range who.uses[route.Name] {
-		if at := state.Time(o.At); !at.Before(r.out.Since) {
-			add(r.history.ruleToday(route.Name, o.Policy, at), o.Account)
-		}
 	}
 }
 

@@ -186,6 +186,30 @@ func TestReportListsDormantPeople(t *testing.T) {
 		"wiki#1 admin/first no", "wiki#2 admin/first no 120")
 }
 
+func TestReportListsDormantPeopleWhomCedarNamesWithGroup(t *testing.T) {
+	t.Parallel()
+	f := newReportFixture(t, wikiAllows("{groups: [okta/staff]}")+`--- {kind: Policy, name: extra, cedar: '
+  @id("dan") permit (principal == User::"okta/dan", action, resource) when { principal in Group::"okta/eng" };
+  @id("eve") permit (principal is User in Group::"okta/eng", action, resource)
+    when { principal has email && principal.email == "eve@example.com" && principal in Group::"okta/ops" };
+  @id("not-zed") permit (principal in Group::"okta/ops", action, resource) unless { principal == User::"okta/zed" };'}`)
+
+	f.expect(t, "eve eve admin/first no", "okta/dan dan admin/first no",
+		"dan admin/first no", "eve admin/first no", "not-zed admin/first no", "wiki#0 admin/first no")
+	if why := f.report(t).Rows[1].Why; !strings.HasPrefix(why, "if still ") || !strings.Contains(why, "okta/eng") {
+		t.Errorf("why = %q, want it to depend on the group", why)
+	}
+}
+
+func TestReportCountsUseUnderFormerEmailAddress(t *testing.T) {
+	t.Parallel()
+	f := newReportFixture(t, wikiAllows("{emails: [ana@example.com]}"))
+	f.signIn("ana.new@example.com", identity.Identity{Subject: "okta/ana"})
+	f.use(50, "okta/ana", "wiki#0", "")
+
+	f.expect(t, "ana wiki#0 admin/first yes 50")
+}
+
 func TestReportFollowsRulesThroughHistory(t *testing.T) {
 	t.Parallel()
 	cedar := func(more string) string {
@@ -267,7 +291,7 @@ func TestReportCellsStayTextInSpreadsheets(t *testing.T) {
 
 // BenchmarkReport measures a review with its CSV in the worst case: every user can access and has used every
 // route. BenchmarkLastOpened in audit/collect measures the aggregator's part. Target: together, 10 s of CPU time
-// for 5,000 users, growing linearly. Run it with -cpu 1, so that the time per operation is CPU time.
+// for 5,000 users, growing linearly.
 func BenchmarkReport(b *testing.B) {
 	for _, users := range []int{1250, 5000} {
 		b.Run(fmt.Sprint(users, " users"), func(b *testing.B) {
@@ -282,14 +306,17 @@ func BenchmarkReport(b *testing.B) {
 					f.use(user%90, fmt.Sprint("okta/u", user), fmt.Sprint("app", route, "#0"), "")
 				}
 			}
+			for i, o := range f.answers["agg-1"].Opened {
+				o.At.Seconds += int64(i % 200) // so that no row repeats the time of the row above
+			}
 
-			for b.Loop() {
+			reportCPU(b, func() {
 				report := f.report(b)
 				must.Do(b, report.WriteCSV(io.Discard))
 				if got := report.Count(access.UsedYes); got != users*200 {
 					b.Fatalf("%d rows are used, want %d", got, users*200)
 				}
-			}
+			})
 		})
 	}
 }

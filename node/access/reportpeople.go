@@ -95,9 +95,7 @@ func (m *Mesh) reviewees(
 		Revocations: map[keyring.RevocationKind]map[string]*keyring.Revocation{keyring.RevokeSubject: blocks}})
 	all = slices.DeleteFunc(all, func(p *reviewee) bool { return ring.BlockOf(&p.identity) != nil })
 
-	for _, p := range all {
-		p.uses = use.bySubject[p.Subject]
-	}
+	use.assignTo(all)
 	slices.SortFunc(all, func(x, y *reviewee) int {
 		return cmp.Or(cmp.Compare(x.Kind, y.Kind), cmp.Compare(x.Name, y.Name), cmp.Compare(x.Subject, y.Subject))
 	})

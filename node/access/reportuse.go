@@ -2,6 +2,7 @@ package access
 
 import (
 	"context"
+	"strings"
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
@@ -49,6 +50,30 @@ func (l *useLog) add(o *iapmeshv1.LastOpened) {
 
 	if last := l.newest[o.Subject]; last == nil || o.At.GetSeconds() > last.At.GetSeconds() {
 		l.newest[o.Subject] = o
+	}
+}
+
+// assignTo gives each reviewee their entries. A person who is known only by email address gets the entries of
+// anyone who had that address at the time.
+func (l *useLog) assignTo(all []*reviewee) {
+	byEmail := map[string]*reviewee{}
+	for _, p := range all {
+		p.uses = l.bySubject[p.Subject]
+		if p.Subject == "" {
+			p.uses = map[string][]*iapmeshv1.LastOpened{}
+			byEmail[strings.ToLower(p.identity.Email)] = p
+		}
+	}
+	if len(byEmail) == 0 {
+		return
+	}
+
+	for route, entries := range l.byRoute {
+		for _, o := range entries {
+			if p := byEmail[strings.ToLower(o.Email)]; p != nil {
+				p.uses[route] = append(p.uses[route], o)
+			}
+		}
 	}
 }
 
