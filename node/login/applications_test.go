@@ -219,7 +219,7 @@ deny: [{servers: [web-secret, web-secret-*]}]`, "*"),
 			}
 			want = slices.DeleteFunc(want, func(command string) bool { return command == "" })
 			if got := findAll(`class="copy"><code>([^<]*)`, u.read("/")); !slices.Equal(got, want) {
-				t.Errorf("commands in the portal = %q, want those of the list: %q", got, want)
+				t.Errorf("commands in the portal = %q, want the commands that the list returns: %q", got, want)
 			}
 
 			for _, path := range []string{login.PathApplications, "/", "/.iapmesh/routes?q=secre", "/.iapmesh/access/oncall"} {
