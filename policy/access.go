@@ -286,11 +286,14 @@ func (s *Set) scheduleTexts(c ast.ConditionType) string {
 	return oneOf(out)
 }
 
-// SameAccess returns a key that is equal for users who have the same [Access] to a route.
+// SameAccess returns a key that is equal only for callers who have the same [Access] to a route.
 func (s *Set) SameAccess(route string, who *identity.Identity) string {
 	rt := s.routes[route]
 	if rt == nil {
 		return ""
+	}
+	if who.Provider() == identity.ServiceProvider { // there are few, and userTests does not track their names
+		return who.Subject
 	}
 
 	// An access review calls this for each user and route, so the key is built in one buffer.

@@ -137,8 +137,8 @@ func unchecked(route, why string) Slip {
 
 // kindOf returns a key that is equal for callers to whom the same rules apply.
 func (c *voidCheck) kindOf(who *identity.Identity) string {
-	if who.Subject == "" || who.Provider() == identity.ServiceProvider {
-		return who.Subject
+	if who.Subject == "" {
+		return ""
 	}
 	return c.set.SameAccess(c.at.name(), who)
 }
