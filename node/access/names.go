@@ -124,6 +124,9 @@ func onlyClaimed(users *directory.Users, address string) error {
 func unknownUser(config *resource.Configuration, user string, known *spelling.Known) error {
 	text := fmt.Sprintf("%.80q has not signed in within %d days", user, signins.KnownFor/(24*time.Hour))
 	if !strings.ContainsAny(user, "/@") {
+		if config.Services[user] != nil {
+			text += fmt.Sprintf("; did you mean %q?", identity.ServiceProvider+"/"+user)
+		}
 		return fault.New(fault.NotFound, "%s", text)
 	}
 

@@ -48,6 +48,7 @@ func (m *Mesh) Report(ctx context.Context, req ReportRequest) (*Report, error) {
 	}
 
 	r.use = loadUse(ctx, req, out.Since)
+	r.use.addOpenConnections(ctx, m.API, out.At)
 	out.Incomplete = slices.Clone(r.use.missing)
 	for _, text := range mesh.decoded.Gaps.Texts() {
 		out.Incomplete = append(out.Incomplete, fmt.Sprintf("Not evaluated: %s. %s", text, skew.Advice))
@@ -83,7 +84,8 @@ func (m *Mesh) Report(ctx context.Context, req ReportRequest) (*Report, error) {
 func reportNotes(config *resource.Configuration, people []*reviewee) []string {
 	notes := []string{"The mesh learns a person's groups at sign-in and keeps them for 30 days. Other members " +
 		"of a group also have its access, but are listed only if a rule names them or they used a route in the " +
-		"period. Get complete member lists from your identity provider."}
+		"period. Get complete member lists from your identity provider.",
+		"Records of the last minute may not have arrived yet."}
 	if len(config.TemporaryGroups) > 0 {
 		notes = append(notes, "Only current members of temporary groups are listed. To see who can request "+
 			"access, run: iapmesh access --route ROUTE")

@@ -30,11 +30,12 @@ type reportFixture struct {
 	changes  []*iapmeshv1.ConfigChange // newest first
 	requests []*iapmeshv1.AccessRequest
 	blocks   []*iapmeshv1.RevocationStatus
+	open     *iapmeshv1.ListConnectionsResponse
 	members  map[string][]string // temporary groups by subject
 }
 
 func newReportFixture(t testing.TB, yaml string) *reportFixture {
-	f := &reportFixture{usageFixture: newUsageFixture()}
+	f := &reportFixture{usageFixture: newUsageFixture(), open: &iapmeshv1.ListConnectionsResponse{Complete: true}}
 	f.answers["agg-1"].Opened, f.answers["agg-2"].Opened = nil, nil
 	f.apply(t, 200, "admin/first", yaml)
 	return f
@@ -81,6 +82,8 @@ func (f *reportFixture) Invoke(ctx context.Context, method string, req, resp any
 		answer = &iapmeshv1.GetConfigChangeResponse{Change: f.changes[len(f.changes)-int(req.Revision.Index)]}
 	case *iapmeshv1.ListMembershipsRequest:
 		answer = &iapmeshv1.ListMembershipsResponse{Requests: f.requests, At: daysAgo(0)}
+	case *iapmeshv1.ListConnectionsRequest:
+		answer = f.open
 	case *iapmeshv1.ListRevocationsRequest:
 		answer = &iapmeshv1.ListRevocationsResponse{Revocations: f.blocks}
 	case *iapmeshv1.ListAccessRequest:
@@ -130,6 +133,30 @@ func (f *reportFixture) expect(t *testing.T, want ...string) {
 func wikiAllows(allow string) string {
 	return "--- {kind: Route, name: wiki, hosts: [wiki.example.com], identity_providers: [okta], " +
 		"upstreams: [{url: 'http://wiki'}], allow: [" + allow + "]}\n"
+}
+
+func TestReportEvaluatesEachServiceSeparately(t *testing.T) {
+	t.Parallel()
+	f := newReportFixture(t, "--- {kind: Service, name: aaa}\n--- {kind: Service, name: lazy}\n--- {kind: Service, name: nightly}\n"+
+		wikiAllows("{services: [lazy]}, {services: [nightly]}"))
+	f.use(1, "service/nightly", "wiki#1", "")
+
+	f.expect(t, "service/lazy wiki#0 admin/first no", "service/nightly wiki#1 admin/first yes 1", "wiki#0 admin/first no")
+}
+
+func TestReportCountsAConnectionThatOpenedBeforeThePeriod(t *testing.T) {
+	t.Parallel()
+	f := newReportFixture(t, wikiAllows("{groups: [okta/eng]}, {groups: [okta/ops]}"))
+	f.person("ana", "okta/eng", "okta/ops")
+	f.use(100, "okta/ana", "wiki#0", "")
+	f.use(150, "okta/ana", "wiki#1", "")
+
+	f.open.Complete = false
+	f.expect(t, "ana wiki#0 admin/first unknown 100", "ana wiki#1 admin/first unknown 150",
+		"wiki#0 admin/first unknown 100", "wiki#1 admin/first unknown 150")
+
+	f.open.Complete, f.open.Connections = true, []*iapmeshv1.Connection{{Subject: "okta/ana", Route: "wiki", StartedAt: daysAgo(100)}}
+	f.expect(t, "ana wiki#0 admin/first yes 0", "ana wiki#1 admin/first no 150", "wiki#1 admin/first no 150")
 }
 
 func TestReportListsPeopleServicesAndUnusedRules(t *testing.T) {

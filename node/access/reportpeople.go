@@ -162,7 +162,7 @@ func dormantReviewees(config *resource.Configuration, known []*reviewee, use *us
 		listed[subject], listed[strings.ToLower(email)] = true, true
 		all = append(all, &reviewee{Kind: KindPerson, Name: cmp.Or(email, subject), Subject: subject,
 			identity: identity.Identity{Subject: subject, Email: email}, dormant: true,
-			note: "dormant: no sign-in for 30 days, so their groups are unknown"})
+			note: "dormant: no sign-in in the last 30 days, so their groups are unknown"})
 	}
 
 	for subject, last := range use.newest {

@@ -5,6 +5,8 @@ import (
 	"strings"
 	"time"
 
+	"google.golang.org/grpc"
+
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -37,6 +39,25 @@ func loadUse(ctx context.Context, req ReportRequest, since time.Time) *useLog {
 			", which is after the start of the period.")
 	}
 	return log
+}
+
+// addOpenConnections counts the connections that are still open as use at the given time, because the log has
+// only their logins, which may precede the period.
+func (l *useLog) addOpenConnections(ctx context.Context, api grpc.ClientConnInterface, now time.Time) {
+	open, err := iapmeshv1.NewConnectionServiceClient(api).ListConnections(ctx,
+		new(iapmeshv1.ListConnectionsRequest))
+	if len(l.missing) == 0 && (err != nil || !open.Complete) {
+		l.missing = append(l.missing, "Some open connections are unknown. To see why, run: iapmesh get connections")
+	}
+
+	for _, c := range open.GetConnections() {
+		for _, o := range l.bySubject[c.Subject][c.Route] {
+			// The login is recorded just before or after the connection starts.
+			if o.Account == c.Account && state.Time(o.At).After(state.Time(c.StartedAt).Add(-time.Minute)) {
+				o.At = state.Stamp(now)
+			}
+		}
+	}
 }
 
 func (l *useLog) add(o *iapmeshv1.LastOpened) {
