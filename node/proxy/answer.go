@@ -214,6 +214,11 @@ func (x *exchange) explain(a answer) {
 	if x.req.Path.Clean == "" || a.ofPath && r.Path != "" {
 		r.Host, r.Path = cmp.Or(r.Host, x.in.Host), target.AsSent(x.in.RequestURI)
 	}
+	if a.ofPath && r.Route == "" {
+		if route := x.routeAsSent(); route != nil {
+			r.Route = route.Name
+		}
+	}
 	if a.err != nil {
 		r.Reason += ": " + a.err.Error()
 		auditfacts.AddCaller(&r, errors.Join(a.err, x.invalid))

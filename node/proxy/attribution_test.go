@@ -115,9 +115,9 @@ func TestRequestRefusedForItsPathIsAuditedWithUserAndPathAsSent(t *testing.T) {
 					t.Fatalf("%s: got %d refusal records, want %d", tc.sent, len(mesh.refused.records), i+1)
 				}
 				r := &mesh.refused.records[i]
-				if r.Path != tc.want || r.Actor.Email != "ana@example.com" || r.Actor.SessionID != id ||
+				if r.Path != tc.want || r.Route != "billing" || r.Actor.Email != "ana@example.com" || r.Actor.SessionID != id ||
 					bytes.Contains(r.AppendJSON(nil), []byte("SECRET")) {
-					t.Errorf("%s: record = %s, want ana's session and the path %s", tc.sent, r.AppendJSON(nil), tc.want)
+					t.Errorf("%s: record = %s, want ana's session, the route and the path %s", tc.sent, r.AppendJSON(nil), tc.want)
 				}
 			}
 		})

@@ -20,13 +20,17 @@ func (x *exchange) refusePath(a answer) {
 	x.refuse(a)
 }
 
+// routeAsSent returns the route that matches the request's path before it is cleaned, or nil.
+func (x *exchange) routeAsSent() *resource.Route {
+	return x.req.View.Config.Match(x.req.Host, target.AsSent(x.in.RequestURI))
+}
+
 // nearestRoute returns a route whose credentials a request without a route may carry. It returns nil if the
 // host has no route.
 func (x *exchange) nearestRoute() *resource.Route {
-	config := x.req.View.Config
-	route := config.Match(x.req.Host, target.AsSent(x.in.RequestURI))
+	route := x.routeAsSent()
 	if route == nil {
-		config.HasRoute(x.req.Host, func(r *resource.Route) bool {
+		x.req.View.Config.HasRoute(x.req.Host, func(r *resource.Route) bool {
 			route = r
 			return true
 		})
