@@ -30,6 +30,7 @@ import (
 // fakeMesh holds a mesh's state and acts as its leader. Like the real leader, it omits healthy proxies from
 // the status summary of a large mesh.
 type fakeMesh struct {
+	cutOff string // the ID of a silent node that is still running
 	grpc.ClientConnInterface
 	t        *testing.T
 	now      time.Time
@@ -147,7 +148,7 @@ func (m *fakeMesh) statusOf(n *keyring.Node) *iapmeshv1.NodeStatus {
 	}
 
 	if since, silent := m.silent[n.ID]; silent {
-		s.Live, s.ReportedAt = false, state.Stamp(since)
+		s.Live, s.ReportedAt, s.CutOff = false, state.Stamp(since), n.ID == m.cutOff
 		if since.IsZero() {
 			s.Report = nil
 		}

@@ -39,6 +39,7 @@ type regionCard struct {
 	More    ui.Cell // in a large mesh, links to the region's full node list
 
 	nodes, proxies, serving int
+	cutOff                  int // proxies that are running, but do not report to the leader
 	rate                    float64
 }
 
@@ -59,7 +60,7 @@ func overviewWith(r *web.Request, refused *refusals) *web.Page {
 	data.Links = viewLinks(r, data.Regions)
 
 	peers := brokenPeers(status.Links)
-	serving, all := 0, 0
+	serving, cutOff, all := 0, 0, 0
 	for _, card := range data.Regions {
 		summarizeRegion(r, card, data.Refusals)
 		card.noteBrokenLinks(status.Links, peers)
@@ -67,13 +68,16 @@ func overviewWith(r *web.Request, refused *refusals) *web.Page {
 			card.shorten()
 		}
 		all, serving = all+min(card.proxies, 1), serving+min(card.serving, 1)
+		if card.serving == 0 && card.cutOff > 0 {
+			cutOff++
+		}
 	}
 	if data.Many {
 		slices.SortStableFunc(data.Regions,
 			func(a, b *regionCard) int { return urgency(b.State) - urgency(a.State) })
 	}
 
-	heading := overviewHeading(len(data.Problems), serving, all)
+	heading := overviewHeading(len(data.Problems), serving, cutOff, all)
 	if r.NoLeader {
 		heading = "Mesh status is unknown"
 	}
@@ -112,12 +116,18 @@ func (r *regionCard) shorten() {
 	r.More = ui.Cell{Text: "Show " + ui.Count(r.nodes, "node"), Link: nodesLink(r.Name)}
 }
 
-func overviewHeading(problems, serving, all int) string {
+func overviewHeading(problems, serving, cutOff, all int) string {
 	served := fmt.Sprintf("%d of %s %s serving users.", serving, ui.Count(all, "region"),
 		ui.Plural(serving, "is", "are"))
 	switch {
 	case all == 0:
 		served = "No proxy has joined yet."
+	case cutOff > 0: // the leader cannot know whether users still reach these regions
+		served = fmt.Sprintf("%d of %s %s cut off from the leader.", cutOff, ui.Count(all, "region"),
+			ui.Plural(cutOff, "is", "are"))
+		if down := all - serving - cutOff; down > 0 {
+			served += fmt.Sprintf(" %d more %s not serving users.", down, ui.Plural(down, "is", "are"))
+		}
 	case serving == all && all == 1:
 		served = "The mesh is serving users."
 	case serving == all:
@@ -154,6 +164,8 @@ func (r *regionCard) add(n *keyring.Node, s *iapmeshv1.NodeStatus, state ui.Cell
 		if web.IsResponding(n, s) {
 			r.serving++
 			r.rate += s.Report.GetRequestsPerSecond()
+		} else if s.CutOff {
+			r.cutOff++
 		}
 	}
 }
@@ -166,6 +178,8 @@ func summarizeRegion(r *web.Request, card *regionCard, refused *refusals) {
 		card.State = ui.Cell{State: ui.OK, Text: "serving"}
 	case r.NoLeader:
 		card.State = ui.Cell{State: ui.Off, Text: "unknown"}
+	case card.serving == 0 && card.cutOff > 0:
+		card.State = ui.Cell{State: ui.Bad, Text: "running, but cut off"}
 	case card.serving == 0:
 		card.State = ui.Cell{State: ui.Bad, Text: "no proxy responding"}
 	default:
@@ -173,7 +187,7 @@ func summarizeRegion(r *web.Request, card *regionCard, refused *refusals) {
 			Text: fmt.Sprintf("%d of %d proxies serving", card.serving, card.proxies)}
 	}
 
-	if !r.NoLeader && card.proxies > 0 {
+	if !r.NoLeader && card.proxies > card.cutOff {
 		rate := uint64(max(0, math.Round(card.rate)))
 		card.Figures = []ui.Cell{{Label: ui.Plural(rate, "request", "requests") + " per second",
 			Text: ui.Number(rate)}}
