@@ -113,3 +113,11 @@ func Refusals(answers []Summary) (counts []*iapmeshv1.RefusalCount, total uint64
 	}
 	return counts, total
 }
+
+// CountsAllRefusals reports whether Refusals would include the refusals that nodes only counted. An
+// aggregator of release 0.8 omits them from its summary, although a search finds them.
+func CountsAllRefusals(answers []Summary) bool {
+	return !slices.ContainsFunc(answers, func(a Summary) bool {
+		return a.WithCopies.GetFilterVersion() < actionFilterVersion
+	})
+}

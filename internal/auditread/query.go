@@ -12,12 +12,14 @@ import (
 	"crypto/sha256"
 	"fmt"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
 	"google.golang.org/grpc"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/auditfacts"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/rpc"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -41,7 +43,8 @@ func AskAll[A, R any](aggregators []A, ask func(A) (R, error)) ([]R, []error) {
 type Each = func(*iapmeshv1.QueryResponse) error
 
 // Query calls visit for every matching record from one aggregator. It returns any error from gRPC or from
-// visit, and a Conflict error if the aggregator ignored a filter.
+// visit, and a Conflict error if the aggregator ignored a filter. If the aggregator knows only some meanings
+// of the text, Query adds that gap to its coverage.
 func Query(
 	ctx context.Context, client iapmeshv1.AuditServiceClient, req *iapmeshv1.QueryRequest, visit Each,
 	opts ...grpc.CallOption,
@@ -52,16 +55,37 @@ func Query(
 	}
 
 	return rpc.Receive(stream, func(resp *iapmeshv1.QueryResponse) error {
-		if req.Action != "" && resp.FilterVersion < actionFilterVersion {
+		switch {
+		case resp.FilterVersion >= actionFilterVersion:
+		case req.Action != "":
 			return fault.New(fault.Conflict, "it runs an older release, which cannot filter by action: upgrade "+
 				"it, or search by kind instead")
+		case resp.Coverage != nil && mayNameRouteOrHost(req):
+			resp.Coverage.Gaps = append(resp.Coverage.Gaps, &iapmeshv1.CoverageGap{Code: "text_without_routes",
+				Message: "an aggregator runs an older release, which does not find a route, host or URL by text: " +
+					"upgrade it, or filter by route instead"})
 		}
 		return visit(resp)
 	})
 }
 
-// actionFilterVersion is the lowest QueryResponse.filter_version that supports QueryRequest.action.
+// actionFilterVersion is the lowest QueryResponse.filter_version that supports QueryRequest.action and
+// routes, hosts and URLs in QueryRequest.text, and whose summaries count every refusal.
 const actionFilterVersion = 3
+
+// mayNameRouteOrHost reports whether a query's text may be a route, a host or a URL. An email address, an
+// account, a device, a source address, a path and a hexadecimal ID are not.
+func mayNameRouteOrHost(req *iapmeshv1.QueryRequest) bool {
+	text := strings.TrimSpace(req.Text)
+	name, _, hasPath := strings.Cut(text, "/")
+	switch {
+	case name == "", strings.Contains(name, "@"), auditfacts.ParseSource(text).IsValid():
+		return false
+	case hasPath, req.Kind == string(auditfacts.KindEvent): // the text of an event is never read as a route
+		return strings.ContainsAny(name, ".:")
+	}
+	return len(name) < audit.ShortID || strings.Trim(name, "0123456789abcdef") != ""
+}
 
 // QueryCall returns an rpc.Func that runs Query on a connection.
 func QueryCall(req *iapmeshv1.QueryRequest, visit Each) rpc.Func {

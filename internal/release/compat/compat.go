@@ -15,7 +15,6 @@
 //   - ReportRequest.TakesPrompts and ReportResponse.TakesBrief
 //   - ListAccessResponse.Paged and ListSessionsResponse.Paged
 //   - ApplyResponse.TracksOwners
-//   - SummarizeResponse.FilterVersion
 //   - tunnel.TakesNotes
 //
 // # The client's check of old nodes
