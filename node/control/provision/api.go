@@ -232,6 +232,7 @@ func (s *revocationServer) Revoke(
 			return nil, err
 		}
 		out.SshRoutes = affectedSSHRoutes(before, req.Target, out.Resolved)
+		findings = append(findings, replacedBlock(before, req, out.Resolved)...)
 	}
 
 	resolved := out.Resolved

@@ -13,6 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/diag/finding"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -22,6 +23,34 @@ import (
 func blocksUser(req *iapmeshv1.RevokeRequest) bool {
 	return req.Block && req.Target == iapmeshv1.RevokeTarget_REVOKE_TARGET_USER &&
 		!strings.HasPrefix(req.Value, identity.ServiceProvider+"/")
+}
+
+// replacedBlock returns a warning if the target of req was already blocked. The block then stays in force,
+// but keyring.MergeRevocation gives it the time, the author and any reason of req. Repeating a block is not
+// an error, because that is how an administrator adds an address or retries.
+func replacedBlock(before *state.View, req *iapmeshv1.RevokeRequest, target string) finding.List {
+	kind, object := keyring.RevokeSubject, diag.User.Ref(target)
+	if namesDevice(req) {
+		kind, object = keyring.RevokeDevice, diag.Device.Ref(target)
+	} else if req.Target != iapmeshv1.RevokeTarget_REVOKE_TARGET_USER {
+		return nil
+	}
+
+	old := before.Keyring.Revocations[kind][target]
+	if old == nil || !old.Block {
+		return nil
+	}
+
+	text := fmt.Sprintf("%s was already blocked by %s at %s", target, old.By, phrase.Time(old.At))
+	if old.Reason != "" {
+		text += fmt.Sprintf(" with the reason %q", old.Reason)
+	}
+	replaced := "time and author"
+	if req.Reason != "" && req.Reason != old.Reason {
+		replaced = "time, author and reason"
+	}
+	text += ". The block stays in force, with the " + replaced + " of this revocation. The audit log keeps both"
+	return finding.List{finding.New(diag.FindingNotice, text, object)}
 }
 
 func checkAddresses(req *iapmeshv1.RevokeRequest) error {
