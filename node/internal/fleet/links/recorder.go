@@ -64,7 +64,7 @@ type Recorder struct {
 	followers   map[string]series // the pings received from each node
 	published   *iapmeshv1.Dials
 	publishedAt time.Time
-	news        bool // a failure, a recovery or a new destination is waiting to be published
+	news        bool // a failure, a recovery, or a new destination or follower is waiting to be published
 }
 
 // NewRecorder returns an empty Recorder.
@@ -103,6 +103,9 @@ func (r *Recorder) Heard(node string) {
 	}
 	s.last = now
 	r.followers[node] = s
+
+	// A new follower may have lost its link to the leader, which must hear of it before declaring it down.
+	r.news = r.news || now.Sub(s.first) < keyring.LiveWithin
 }
 
 // reportFollowers returns the followers in other regions that are most likely to be cut off from the leader:

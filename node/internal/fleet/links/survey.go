@@ -141,11 +141,15 @@ func (s *Survey) dialsOf(n *keyring.Node, reported []*iapmeshv1.Dial) (out []dia
 }
 
 // noteAnswer records a dial that a silent node has answered since it stopped reporting. A node that has only
-// just begun to answer is starting, and will report soon.
+// just begun to answer after a pause is starting, and will report soon.
 func (s *Survey) noteAnswer(d dial) {
 	r := s.reporters[d.to.ID]
+	since := r.Last
+	if d.first.Sub(r.Last) > failingFor { // longer than a follower takes to switch to another control node
+		since = d.first
+	}
 	if d.failed() || r.Live || d.last.Sub(r.Last) < failingFor || s.now.Sub(d.last) > answerLasts ||
-		s.now.Sub(later(d.first, r.Last)) <= keyring.LiveWithin {
+		s.now.Sub(since) <= keyring.LiveWithin {
 		return
 	}
 	if d.last.After(s.answered[d.to.ID].last) {

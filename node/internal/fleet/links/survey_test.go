@@ -404,3 +404,16 @@ func TestFollowerThatSwitchesControlNodesStillCountsAsRunning(t *testing.T) {
 		t.Error("tokyo-1 followed oregon-0 40 s ago, want it to count as running")
 	}
 }
+
+func TestCutLinkIsKnownAsSoonAsItsNodesCountAsSilent(t *testing.T) {
+	t.Parallel()
+	m := newMesh("oregon-0", "tokyo-1")
+	m.reporters["tokyo-1"].Live = false
+	m.survey() // oregon-0 has just published its dials
+
+	m.run(keyring.LiveWithin, "tokyo-1~oregon-0")
+	m.now = m.now.Add(time.Second)
+	if got := describe(m.survey()); !slices.Contains(got, "tokyo>eu cut") {
+		t.Errorf("16 s after the last report of tokyo-1, the survey is %q, want its link to the leader cut", got)
+	}
+}
