@@ -61,11 +61,11 @@ func TestTemporaryMembershipExpiresOnTimeInCutOffRegion(t *testing.T) {
 	// An owner ends the first membership in the console.
 	id := requestAndApprove(ana, bob, "1h")
 	awaitAdmin(mesh, edgeSession, edge, http.StatusOK)
-	stream, sessions := edge.Stream(edgeSession), ana.at.Console("/sessions")
+	stream, end := edge.Stream(edgeSession), ana.at.Console("/access/requests/"+id+"/end")
 	ana.signInToConsole("ana@example.com")
 	ana.opens(ana.at.Console("/access/requests")).expect(http.StatusOK, "temporary/root", "full disk", "approved by bob@example.com", id)
 	ana.opens(ana.at.Console("/access/user?q=ana@example.com")).expect(http.StatusOK, "temporary/root")
-	ana.posts(sessions, "do=end-membership&value="+id, "Origin", ana.at.Console("")).expect(http.StatusOK)
+	ana.posts(end, "do=end-membership&reason=done&value="+id, "Origin", ana.at.Console("")).expect(http.StatusOK)
 	<-stream
 	awaitAdmin(mesh, edgeSession, edge, http.StatusForbidden)
 

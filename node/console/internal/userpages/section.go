@@ -29,8 +29,8 @@ func Section(connections connectionLister) web.Section {
 		{Path: "/connections", Template: "connections", Get: h.showConnections},
 		{Path: "/connections/{connection}/end", Template: web.Confirmation, Get: h.confirmEndConnection,
 			Post: endConnection},
-		{Path: ui.RequestsPath, Template: "requests", Get: showAccessRequests, Post: endMembership},
-		{Path: ui.RequestsPath + "/{request}", Template: "membership", Get: showAccessRequest, Post: endMembership},
+		{Path: ui.RequestsPath, Template: "requests", Get: showAccessRequests},
+		{Path: ui.RequestsPath + "/{request}", Template: "membership", Get: showAccessRequest},
 		{Path: ui.RequestsPath + "/{request}/end", Template: web.Confirmation, Get: confirmEndMembership,
 			Post: endMembership},
 	}}

@@ -184,8 +184,6 @@ func endSession(r *web.Request) (string, error) {
 	case "end":
 		resp, err = r.Revoke(&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_SESSION,
 			Value: value, Reason: "ended at the console"})
-	case "end-membership":
-		return endMembership(r)
 	case "unblock":
 		resp, err = web.Call(r, iapmeshv1.NewRevocationServiceClient,
 			iapmeshv1.RevocationServiceClient.LiftRevocation,
