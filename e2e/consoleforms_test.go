@@ -2,6 +2,7 @@ package e2e_test
 
 import (
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 
@@ -49,6 +50,11 @@ func TestConsoleFormsCanBeCompletedByKeyboard(t *testing.T) {
 	fills("#name", "wiki!", "", "wiki.localhost", "127.0.0.1:99999", "", "", "", "Cookie", "", "dev/finance",
 		"the finance team", "Carol")
 	b.checks("form-error", "Correct the marked fields", "between 1 and 65535", `"Cookie" cannot be set`)
+	b.script(`document.querySelector("#upstream").value = "28100"; ""`)
+	b.clicks("Preview the change")
+	b.reads("needs a valid host name or IP address")
+	b.becomes("the groups header is marked, but not the username header",
+		`groups_header.ariaInvalid == "true" && username_header.ariaInvalid != "true"`)
 	b.script(`document.querySelector("#upstream").value = "127.0.0.1:1"; document.querySelector("#groups_header").value = ""`)
 	fills("#name", kb.End+kb.Backspace)
 	b.clicks("Back to the form")
@@ -111,4 +117,21 @@ func TestConsoleFormsCanBeCompletedByKeyboard(t *testing.T) {
 	b.does("search", chromedp.SendKeys("#q", "wiki.localhost"+kb.Enter))
 	b.reads("for “wiki.localhost” of wiki", "GET wiki.localhost/")
 	b.wholeShot("audit-deleted-route")
+	for _, text := range []string{"wiki", "https://wiki.localhost/"} {
+		b.visits(west.Console + "/audit?q=" + text)
+		b.reads("GET wiki.localhost/")
+	}
+
+	// An export has the page's filters: of all applied changes, only those of the deleted route.
+	b.visits(west.Console + "/audit?route=wiki")
+	b.script(`document.querySelector("#audit-action").value = "apply"; ""`)
+	b.clicks("Filter")
+	b.checks("audit-action", "of wiki with the action apply")
+	file := b.script(`fetch("/audit.csv?" + new URLSearchParams(new FormData(filters))).then(r => r.text())`)
+	rows := strings.Split(strings.TrimSpace(file), "\n")[1:]
+	if len(rows) == 0 || slices.ContainsFunc(rows, func(row string) bool {
+		return !strings.Contains(row, "apply") || !strings.Contains(row, "wiki")
+	}) {
+		t.Errorf("want only the changes of wiki in the export:\n%s", file)
+	}
 }

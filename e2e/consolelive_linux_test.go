@@ -23,6 +23,7 @@ func TestConsoleOverviewStaysTruthful(t *testing.T) {
 
 	b.signsInAs("ana", west.Console+"/")
 	b.listsRefusalsWithoutRoute()
+	b.previewsSignOutWithoutContradiction()
 	b.visits(west.Console + "/")
 	b.reads("No action needed.", "Live.")
 	b.noticesFrozenNode(west)
@@ -53,6 +54,16 @@ func (b *checkedBrowser) listsRefusalsWithoutRoute() {
 	b.checks("no-route", "1 entry without a route")
 	b.clicks("Filter")
 	b.reads("1 entry without a route")
+}
+
+// previewsSignOutWithoutContradiction previews the revocation of a proxy that has no sessions of its own.
+func (b *checkedBrowser) previewsSignOutWithoutContradiction() {
+	b.clicks("Nodes")
+	b.clicks("ap-south-1")
+	b.clicks("Quarantine, remove or revoke it…")
+	b.reads("must sign in again")
+	b.becomes("no choice says both", `[...document.querySelectorAll("ul.dots")].every(list =>
+		!list.innerText.includes("must sign in again") || !list.innerText.includes("No active sessions end"))`)
 }
 
 func (b *checkedBrowser) wrapsLongRegionStatus() {

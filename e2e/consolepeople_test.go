@@ -58,7 +58,9 @@ func TestConsoleFindsUserAndBlocksAndUnblocksDevice(t *testing.T) {
 	}
 
 	b.visits(west.Console + "/sessions/block?user=bob@example.com")
-	b.does("say why", chromedp.SendKeys("#reason", "left the company"+kb.Enter))
+	// The server accepts the longest reason that the field does, even if each character takes three bytes.
+	b.script(`reason.value = "left the company".padEnd(reason.maxLength, "€"); ""`)
+	b.does("confirm", chromedp.SendKeys("#reason", kb.Enter))
 	b.reads("The change is in force on 3 of 3 nodes")
 	b.visits(west.Console + "/access/user?q=bob@example.com")
 	b.reads("Blocked by ana@example.com", "left the company")
