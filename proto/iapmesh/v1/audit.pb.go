@@ -657,8 +657,8 @@ type QueryRequest struct {
 	SourceAddress string `protobuf:"bytes,14,opt,name=source_address,json=sourceAddress,proto3" json:"source_address,omitempty"` // an IP address, or a network such as 10.0.0.0/8
 	Path          string `protobuf:"bytes,15,opt,name=path,proto3" json:"path,omitempty"`                                        // matches this path and all paths below it
 	// Free text for a search box. It matches any record that the same value would match as user, request_id,
-	// session_id, source_address, path or provisioning_key. With the kind "event", it also matches part of a
-	// statement or command.
+	// session_id, source_address, path or provisioning_key, and from filter version 3 also a route, host or
+	// URL. With the kind "event", it matches part of a statement or command instead of a route.
 	Text   string   `protobuf:"bytes,16,opt,name=text,proto3" json:"text,omitempty"`
 	Routes []string `protobuf:"bytes,17,rep,name=routes,proto3" json:"routes,omitempty"` // matches any of these routes
 	// With the kind "event", returns only the first event of each request.
