@@ -2,6 +2,7 @@ package proxy
 
 import (
 	"cmp"
+	"io"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -56,10 +57,10 @@ func (b *bulkBuffers) put(buffer *bulkBuffer, memory *shed.Limiter) {
 	b.lent.Add(-1)
 }
 
-// download chooses the buffer for each part of a response body, and writes the parts.
+// download reads and writes the parts of a response body, and chooses the buffer for each part.
 type download struct {
 	x     *exchange
-	small []byte
+	small []byte      // nil while a stream is idle
 	bulk  *bulkBuffer // nil unless the download is fast
 
 	// left is how many bytes are still to come, or negative if that is unknown. Such a response may be a stream,
@@ -69,14 +70,32 @@ type download struct {
 	stalled bool // a write has been slow
 }
 
-func (d *download) buffer() []byte {
-	if d.bulk != nil {
-		return d.bulk.plain[:]
+// read returns the next part of the body, which is valid until the next call.
+//
+// A response of unknown length may be silent for hours, so read waits for it without a buffer. In net/http,
+// an empty read blocks until the next chunk or DATA frame begins. If a body returns at once instead, the
+// second read does the waiting.
+func (d *download) read(body io.Reader) ([]byte, error) {
+	if d.left < 0 {
+		d.release()
+		if _, err := body.Read(nil); err != nil {
+			return nil, err
+		}
 	}
-	return d.small
+
+	if d.small == nil {
+		d.small = d.x.p.buffers.Get()
+	}
+	buffer := d.small
+	if d.bulk != nil {
+		buffer = d.bulk.plain[:]
+	}
+
+	n, err := body.Read(buffer)
+	return buffer[:n], err
 }
 
-// write sends a part that was read into buffer, which it may replace.
+// write sends a part that read has returned.
 func (d *download) write(part []byte) error {
 	d.left -= int64(len(part))
 	if d.bulk == nil && d.left < bulkSize {
@@ -117,6 +136,12 @@ func (d *download) send(part []byte) error {
 	conn.Cork(d.bulk.sealed[:], len(part))
 	_, err := x.w.Write(part)
 	return cmp.Or(err, conn.Uncork())
+}
+
+func (d *download) release() {
+	d.releaseBulk()
+	d.x.p.buffers.Put(d.small)
+	d.small = nil
 }
 
 func (d *download) releaseBulk() {

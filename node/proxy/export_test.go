@@ -1,6 +1,8 @@
 package proxy
 
 import (
+	"io"
+
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/node/internal/gateway"
 	"github.com/iapmesh/iapmesh/node/internal/proxying/gate"
@@ -31,3 +33,6 @@ func EarlierHops(value string) []string { return earlierHops(map[string][]string
 
 // LentBulkBuffers returns how many downloads hold a bulk buffer.
 func (p *Proxy) LentBulkBuffers() int { return int(p.bulk.lent.Load()) }
+
+// Join relays one direction of a WebSocket.
+func (p *Proxy) Join(to, from io.ReadWriteCloser) { p.join(to, from) }

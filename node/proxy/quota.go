@@ -111,6 +111,10 @@ func (w *window) Read(p []byte) (int, error) {
 		return 0, err
 	}
 	n, err := w.body.Read(p)
+	if len(p) == 0 { // download.read has only waited for data, and reads it next
+		return n, err
+	}
+
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.reading, w.emptied = err != nil, n < len(p)

@@ -23,13 +23,19 @@ func rawResponse(text string) http.HandlerFunc {
 	}
 }
 
+// nearAndFarMesh returns a mesh that serves its application as near.example.com, and from another region as
+// far.example.com.
+func nearAndFarMesh(t *testing.T, o options) *farMesh {
+	o.routes = appRoute("near", "") + strings.Replace(appRoute("far", ""), "APP}", "APP, region: us-east}", 1)
+	return newFarMesh(t, o, "us")
+}
+
 // overEachPath runs a test for HTTP/1.1 and HTTP/2 clients, of a local route and of one in another region.
 func overEachPath(t *testing.T, name string, app http.Handler, test func(t *testing.T, mesh *testMesh, host string)) {
 	for _, http2 := range []bool{false, true} {
 		t.Run(fmt.Sprintf("%s, HTTP/2 %t", name, http2), func(t *testing.T) {
 			t.Parallel()
-			routes := appRoute("near", "") + strings.Replace(appRoute("far", ""), "APP}", "APP, region: us-east}", 1)
-			mesh := newFarMesh(t, options{routes: routes, app: app, http2: http2}, "us")
+			mesh := nearAndFarMesh(t, options{app: app, http2: http2})
 
 			test(t, mesh.testMesh, "near.example.com")
 			test(t, mesh.testMesh, "far.example.com")

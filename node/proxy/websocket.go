@@ -86,20 +86,32 @@ func (x *exchange) outlive(detach func() bool) {
 	})
 }
 
-// smallBuffer is the buffer size for each direction of a WebSocket with little traffic.
-const smallBuffer = 1 << 10
+const (
+	// smallBuffer is the buffer size for each direction of a WebSocket with little traffic.
+	smallBuffer = 1 << 10
+	// transferRate is the number of bytes per second above which a WebSocket carries a transfer.
+	transferRate = 1 << 20
+)
 
-// join copies in one direction until EOF or until either side is closed. It borrows a large buffer from the
-// pool only while traffic is heavy.
+// join copies in one direction until EOF or until either side is closed. It writes whatever it has read at
+// once, and borrows a large buffer from the pool only while traffic is heavy.
 func (p *Proxy) join(to, from io.ReadWriteCloser) {
 	small := make([]byte, smallBuffer)
 	buffer := small
+	var recent throughput
 	for {
 		n, err := from.Read(buffer)
 		if n > 0 {
 			if _, failed := to.Write(buffer[:n]); failed != nil {
 				err = failed
 			}
+		}
+
+		// TLS returns one record per read, so even a fast transfer does not fill half of the large buffer.
+		// Returning the buffer each time would split every record into two writes.
+		keepFrom := bufferSize / 2
+		if recent.add(n) > transferRate {
+			keepFrom = smallBuffer
 		}
 
 		half, ok := to.(interface{ CloseWrite() error })
@@ -112,11 +124,26 @@ func (p *Proxy) join(to, from io.ReadWriteCloser) {
 			return
 		case n == smallBuffer && len(buffer) == smallBuffer:
 			buffer = p.buffers.Get()
-		case n < len(buffer)/2 && len(buffer) > smallBuffer:
+		case n < keepFrom && len(buffer) > smallBuffer:
 			p.buffers.Put(buffer)
 			buffer = small
 		}
 	}
+}
+
+// throughput counts bytes in windows of one second.
+type throughput struct {
+	since time.Time
+	bytes int
+}
+
+// add counts n bytes, and returns the total for the current window.
+func (t *throughput) add(n int) int {
+	if time.Since(t.since) > time.Second {
+		*t = throughput{since: time.Now()}
+	}
+	t.bytes += n
+	return t.bytes
 }
 
 // Hijack takes over the connection, for WebSockets. The connection is closed when the exchange's context is
