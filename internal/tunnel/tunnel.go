@@ -31,7 +31,8 @@ const (
 	maxNote    = idleBuffer - len(note) - 1
 	keepAlive  = 30 * time.Second
 	bufferSize = 32 << 10
-	idleBuffer = 1 << 10 // buffer size while there is little traffic
+	maxMessage = bufferSize - 8 // with its header, the frame fills two TLS records
+	idleBuffer = 1 << 10        // buffer size while there is little traffic
 )
 
 // fit grows or shrinks the buffer for the next message, based on the size n of the last one.
@@ -230,7 +231,7 @@ func (t *Tunnel) receive(ended chan<- error) {
 func (t *Tunnel) send(ended chan<- error) {
 	buffer := make([]byte, idleBuffer)
 	for {
-		n, err := t.Conn.Read(buffer)
+		n, err := t.Conn.Read(buffer[:min(len(buffer), maxMessage)])
 		if n > 0 {
 			if t.writeWebSocket(buffer[:n]) != nil {
 				t.notifyLost()

@@ -111,13 +111,13 @@ func (x *exchange) connect(ctx context.Context) {
 }
 
 // upgrading routes buffered WebSocket writes through the hijacked connection, which must track frame
-// boundaries.
+// boundaries. Each frame takes one write.
 type upgrading struct{ *writer }
 
 func (w upgrading) Hijack() (net.Conn, *bufio.ReadWriter, error) {
 	c, rw, err := w.writer.Hijack()
 	if err == nil {
-		rw.Writer.Reset(c)
+		rw.Writer.Reset(tunnel.WholeFrames(c))
 	}
 	return c, rw, err
 }

@@ -107,9 +107,11 @@ func (c Client) Open(ctx context.Context, to Application) (*Connection, error) {
 	defer cancel()
 	client := c.httpClient()
 	defer client.CloseIdleConnections()
+	upgrading := *client
+	upgrading.Transport = tunnel.Transport{RoundTripper: client.Transport}
 	//nolint:bodyclose // Dial closes it
 	ws, resp, err := websocket.Dial(ctx, "https://"+at+resource.TunnelPrefix+to.Port,
-		&websocket.DialOptions{HTTPClient: client, HTTPHeader: header})
+		&websocket.DialOptions{HTTPClient: &upgrading, HTTPHeader: header})
 	if err == nil {
 		return &Connection{to, ws, c.OnNote}, nil
 	}

@@ -2,7 +2,10 @@
 // decide which frames are valid.
 package wsframe
 
-import "encoding/binary"
+import (
+	"encoding/binary"
+	"math"
+)
 
 // WebSocket opcodes.
 const (
@@ -21,6 +24,21 @@ type Header struct {
 	Masked    bool
 	Mask      [4]byte // zero unless Masked
 	Length    uint64  // payload length in bytes
+}
+
+// Size returns the length of the header in bytes, if it uses the shortest encoding as RFC 6455 requires.
+func (h Header) Size() int {
+	size := 2
+	switch {
+	case h.Length > math.MaxUint16:
+		size += 8
+	case h.Length >= 126:
+		size += 2
+	}
+	if h.Masked {
+		size += len(h.Mask)
+	}
+	return size
 }
 
 // Parse parses the header at the start of b, and reports whether it is complete. If b has at least two bytes,

@@ -24,6 +24,9 @@ func TestParseDecodesFrameHeaderAndDetectsIncompleteInput(t *testing.T) {
 		if got, complete := wsframe.Parse([]byte(text)); got != want || !complete {
 			t.Errorf("Parse(%q) = %+v, %t; want %+v, true", text, got, complete, want)
 		}
+		if want.Size() != len(text) {
+			t.Errorf("Size of %q = %d, want %d", text, want.Size(), len(text))
+		}
 		for n := range len(text) {
 			if _, complete := wsframe.Parse([]byte(text[:n])); complete {
 				t.Errorf("Parse reports %q as complete after only %d bytes, want incomplete", text, n)
