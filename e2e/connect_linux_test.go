@@ -34,7 +34,7 @@ func TestConnectKeepsTunnelOpenAfterCtrlCInTerminal(t *testing.T) {
 		"upstreams: [{url: 'tcp://%s'}], identity_providers: [dev], allow: [{authenticated: true}]}", l.Addr()))
 	m.Run("apply", "-f", "tcp.yaml", "--wait")
 	env := append(slices.Clone(m.Env), "SSL_CERT_FILE="+m.CAFile)
-	signsInCommandLine(m.Person("ana"), m.In("eu-west"), "echo.localhost", env)
+	m.Person("ana").SignsInCommandLine(m.In("eu-west"), "echo.localhost", env)
 
 	cmd := exec.Command(harness.Binary(t), "connect", "echo.localhost:"+port, "--", "bash", "-c", `
 		trap 'n=$((n + 1))' INT

@@ -101,7 +101,7 @@ func (s *databaseStory) signsIn(name string, env ...string) *databaseUser {
 	u := &databaseUser{db: s, person: s.mesh.Person(name), home: s.t.TempDir()}
 	u.env = slices.Concat(s.mesh.Env, []string{"HOME=" + u.home, "XDG_CONFIG_HOME=" + u.home,
 		"SSL_CERT_FILE=" + s.mesh.CAFile, "PATH=" + s.programs + ":" + os.Getenv("PATH")}, env)
-	signsInCommandLine(u.person, s.mesh.In("eu-west"), databaseHost, u.env)
+	u.person.SignsInCommandLine(s.mesh.In("eu-west"), databaseHost, u.env)
 	return u
 }
 

@@ -194,7 +194,7 @@ func startKubectlStory(t *testing.T, cluster *harness.KubeCluster, awaitToken fu
 		if name == "ana" {
 			u.Refuses("kubectl get --raw /version", "Sign in: iapmesh login "+kubeHost)
 		}
-		signsInCommandLine(m.Person(name), here, kubeHost, slices.Concat(m.Env, own))
+		m.Person(name).SignsInCommandLine(here, kubeHost, slices.Concat(m.Env, own))
 		return &u
 	}
 	s.ana, s.bob = user("ana"), user("bob")

@@ -82,7 +82,7 @@ func (s *mysqlStory) choosesTheAccount() {
 	s.ana.isRefused(databaseHost, "mysql -u reader -p"+s.password+" -e ''", `1045 .*iapmesh: wrong password`)
 	s.ana.isRefused(databaseHost, "mysql -u reader mysql -e ''", `1044 .*to database 'mysql'`)
 
-	signsInCommandLine(s.ana.person, s.mesh.In("eu-west"), "other.localhost", s.ana.env)
+	s.ana.person.SignsInCommandLine(s.mesh.In("eu-west"), "other.localhost", s.ana.env)
 	s.ana.isRefused("other.localhost", "mysql -u reader -e ''", `iapmesh: .*This is a configuration problem`)
 
 	harness.WriteFile(s.t, s.mesh.Dir+"/open.yaml", strings.Replace(s.route, "groups: [dev/finance]", "anyone: true", 1))
@@ -241,7 +241,7 @@ func TestMySQLSpeedStaysWithinBudgetRelativeToTCPRoute(t *testing.T) {
 
 	s, megabytes := startMySQLStory(t, mariaDB(t)), cmp.Or(os.Getenv("IAPMESH_DUMP_MB"), "1000")
 	node := s.mesh.In("us-east")
-	signsInCommandLine(s.bob.person, s.mesh.In("eu-west"), "tcp.localhost", s.bob.env)
+	s.bob.person.SignsInCommandLine(s.mesh.In("eu-west"), "tcp.localhost", s.bob.env)
 	s.sql("CREATE TABLE shop.orders ENGINE=MyISAM AS SELECT seq, CAST(REPEAT(MD5(seq), 31) AS CHAR(1000)) AS text " +
 		"FROM shop.seq_1_to_2000000 WHERE seq <= 1000 * " + megabytes)
 

@@ -18,7 +18,7 @@ func TestBehindNATThroughARelayServesUsersOfUnreachableProxy(t *testing.T) {
 		return
 	}
 	s := startNATStory(t)
-	signsInCommandLine(s.ana, s.In("us-east"), "tcp.localhost", s.userEnv)
+	s.ana.SignsInCommandLine(s.In("us-east"), "tcp.localhost", s.userEnv)
 	s.needsRelayIn("us-east") // the aggregator is in eu-west
 	s.servesAgain(harness.DoneWithin)
 	s.servesAllProtocols(s.In("us-east"))

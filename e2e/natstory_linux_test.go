@@ -157,7 +157,7 @@ func startNATStory(t *testing.T) *natStory {
 
 	harness.WriteFile(t, filepath.Join(s.Dir, "plant.yaml"), routes.String())
 	s.Run("apply", "-f", "plant.yaml", "--wait")
-	signsInCommandLine(s.ana, here, "tcp.localhost", s.userEnv)
+	s.ana.SignsInCommandLine(here, "tcp.localhost", s.userEnv)
 	s.ana.SignsIn(here, s.Hosts.Echo)
 
 	if c, err := net.DialTimeout("tcp", web.Listener.Addr().String(), 300*time.Millisecond); err == nil {

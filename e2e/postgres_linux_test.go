@@ -113,7 +113,7 @@ func (s *postgresStory) choosesTheRole() {
 	s.bob.isRefused(postgresHost, "psql -X -U postgres -c ''", `FATAL: +iapmesh: .*access`)
 	s.ana.isRefused(postgresHost, "psql -X -U reader absent -c ''", `database "absent" does not exist`)
 
-	signsInCommandLine(s.ana.person, s.mesh.In("eu-west"), "other.localhost", s.ana.env)
+	s.ana.person.SignsInCommandLine(s.mesh.In("eu-west"), "other.localhost", s.ana.env)
 	s.ana.isRefused("other.localhost", "psql -X -U reader -c ''", `FATAL: +iapmesh: .*This is a configuration problem`)
 	harness.Eventually(s.t, harness.DoneWithin, "the audit log records the certificate error", func() error {
 		if out, err := s.mesh.Try("query", "audit", "--route", "other"); !strings.Contains(out, "verify certificate") {
@@ -321,7 +321,7 @@ func TestPostgresSpeedOfDumpIsAtLeastHalfOfBaseline(t *testing.T) {
 
 	s := startPostgresStory(t, debianPostgres(t))
 	node := s.mesh.In("us-east")
-	signsInCommandLine(s.bob.person, s.mesh.In("eu-west"), "tcp.localhost", s.bob.env)
+	s.bob.person.SignsInCommandLine(s.mesh.In("eu-west"), "tcp.localhost", s.bob.env)
 	s.sql("SET ROLE owner; CREATE UNLOGGED TABLE orders AS SELECT i, repeat(md5(i::text), 31) AS text " +
 		"FROM generate_series(1, 1010 * " + cmp.Or(os.Getenv("IAPMESH_DUMP_MB"), "1000") + ") AS i")
 	s.sql("VACUUM orders") // otherwise the first dump would write hint bits

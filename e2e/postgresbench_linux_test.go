@@ -34,7 +34,7 @@ type importPort struct{ port, password string }
 // Run it as root, with IAPMESH_BIN set and -benchtime 5x. JDBC needs java and libpostgresql-jdbc-java.
 func BenchmarkPostgresImport(b *testing.B) {
 	s := startPostgresStory(b, debianPostgres(b))
-	signsInCommandLine(s.bob.person, s.mesh.In("eu-west"), "tcp.localhost", s.bob.env)
+	s.bob.person.SignsInCommandLine(s.mesh.In("eu-west"), "tcp.localhost", s.bob.env)
 	var ports [2]importPort // tcp://, postgres://
 	_, port, _ := s.bob.opensPort("tcp.localhost", `is at`)
 	ports[0] = importPort{delayedPort(b, port, importRoundTrip/2), s.password}

@@ -92,7 +92,7 @@ func startSSHStoryIn(t testing.TB, mesh func(testing.TB) *harness.DevMesh, more 
 	})
 	harness.Eventually(t, harness.ReadyWithin, "sshd listens", func() error { return harness.Contains(s.sshd.String(), "Server listening") })
 
-	signsInCommandLine(s.Person("ana"), s.In("eu-west"), sshHost, s.env)
+	s.Person("ana").SignsInCommandLine(s.In("eu-west"), sshHost, s.env)
 	s.does("iapmesh ssh-config " + net.JoinHostPort(sshHost, s.port) + " >>config")
 	return s
 }

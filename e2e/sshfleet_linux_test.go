@@ -60,6 +60,6 @@ func (s *sshStory) usesAFleet() {
 
 	applies(strings.Replace(derived, "domain: example.com", "claim: sub", 1), ca)
 	s.fails("ssh ana"+web, "You may not use this account")
-	signsInCommandLine(s.Person("ana"), s.In("eu-west"), sshHost, s.env)
+	s.Person("ana").SignsInCommandLine(s.In("eu-west"), sshHost, s.env)
 	s.prints("ssh "+subject+web, subject)
 }

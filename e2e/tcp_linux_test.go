@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"io"
 	"math/rand/v2"
-	"net/http"
 	"os"
 	"os/exec"
 	accounts "os/user"
@@ -20,7 +19,6 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
-	"github.com/iapmesh/iapmesh/internal/dev"
 )
 
 // tcpStory is a user who reaches Debian's PostgreSQL and OpenSSH through the mesh, and reaches the mesh
@@ -51,7 +49,7 @@ func TestTCPInteropKeepsPsqlAndSSHConnectedUntilSignOut(t *testing.T) {
 	t.Setenv(harness.BinaryVariable, buildSkewable(t))
 	s := &tcpStory{t: t, workday: &workday{DevMesh: harness.StartMesh(t), clock: clock}}
 	s.startServers()
-	signsInCommandLine(s.Person("ana"), s.In("eu-west"), "db.localhost", s.env)
+	s.Person("ana").SignsInCommandLine(s.In("eu-west"), "db.localhost", s.env)
 
 	forward := s.forwards()
 	if out := s.asUser("psql", append(s.database(), "-Atc", "select 6 * 7")...); out != "42\n" {
@@ -193,58 +191,6 @@ func (s *tcpStory) asUser(name string, args ...string) string {
 		s.t.Fatalf("%s %q: %v\n%s", name, args, err, &stderr)
 	}
 	return string(out)
-}
-
-// signsInCommandLine runs iapmesh login with the given environment, and confirms the sign-in in the
-// person's browser.
-func signsInCommandLine(p *harness.Person, here harness.Region, host string, env []string) {
-	p.T.Helper()
-	harness.Eventually(p.T, harness.DoneWithin, "the certificate names the new hosts", func() error {
-		_, err := p.Tries(here, host, "/")
-		return err
-	})
-
-	cmd := exec.Command(harness.Binary(p.T), "login", strings.TrimPrefix(here.URL(host, ""), "https://"), "--no-browser")
-	cmd.Env, cmd.Dir = env, p.Mesh.Dir
-	code, err := cmd.StdinPipe()
-	shown, shownErr := cmd.StderrPipe()
-	if err = errors.Join(err, shownErr, cmd.Start()); err != nil {
-		p.T.Fatal(err)
-	}
-
-	address, lines := "", bufio.NewScanner(shown)
-	for address == "" && lines.Scan() {
-		if line := strings.TrimSpace(lines.Text()); strings.HasPrefix(line, "https://") {
-			address = line
-		}
-	}
-
-	page, err := p.Browser.SignIn(p.T.Context(), address, p.Username, p.Password)
-	if err != nil {
-		p.T.Fatal(err)
-	}
-	forms, err := dev.Forms(page)
-	if err != nil || len(forms) != 1 {
-		p.T.Fatalf("found %d forms at %s (error %v), want 1", len(forms), page.Request.URL, err)
-	}
-	if page, err = p.Browser.Submit(p.T.Context(), page, forms[0], nil); err != nil || page.StatusCode != http.StatusOK {
-		p.T.Fatalf("confirm the sign-in: response %v, error %v; want status 200", page, err)
-	}
-
-	text, err := io.ReadAll(page.Body)
-	found := regexp.MustCompile(`<code id="copy">(.*)</code>`).FindSubmatch(text)
-	if err != nil || found == nil {
-		p.T.Fatalf("found no sign-in code in the page %s (error %v)", text, err)
-	}
-
-	fmt.Fprintf(code, "%s\n", found[1])
-	var printed []string
-	for lines.Scan() {
-		printed = append(printed, lines.Text())
-	}
-	if err := cmd.Wait(); err != nil {
-		p.T.Fatalf("iapmesh login: %v\n%s", err, strings.Join(printed, "\n"))
-	}
 }
 
 // forwards runs iapmesh connect --listen.

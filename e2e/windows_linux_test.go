@@ -25,7 +25,7 @@ func TestWindowsUnderWineCLIWorksWithSSHAndPostgresClients(t *testing.T) {
 		s.fails(windows+" status", `unknown command "status"`)
 		s.fails(windows+" token "+host, "iapmesh login")
 
-		signsInCommandLine(s.Person("ana"), here, sshHost, s.env)
+		s.Person("ana").SignsInCommandLine(here, sshHost, s.env)
 		for command, want := range map[string]string{
 			"token " + host:                        `^[\w-]+\.[\w-]+\.[\w-]+$`,
 			"kubeconfig " + host:                   `command: "Z:\\\\.*\\\\iapmesh.exe"`,
