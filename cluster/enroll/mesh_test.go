@@ -33,7 +33,8 @@ type testMesh struct {
 	authority keyring.Authority
 	caKey     ed25519.PrivateKey
 	secret    keyring.ProvisioningSecret
-	checks    *enroll.Checks // if nil, the server does not support dry runs
+	checks    *enroll.Checks       // if nil, the server does not support dry runs
+	configure func(*enroll.Server) // adjusts each server; may be nil
 
 	accepted atomic.Int64 // number of accepted connections
 	attempts atomic.Int64
@@ -160,7 +161,7 @@ func (mesh *testMesh) serve(cert *tls.Certificate, admit enroll.Admit, locate ..
 	id, err := peer.NewIdentity(cert)
 	must.Do(mesh.t, err)
 	port, err := peer.NewPort(peer.Config{Listener: countingListener{l, &mesh.accepted}, Identity: id, Trust: mesh,
-		HandshakeTimeout: patience, AnonymousLifetime: time.Hour})
+		HandshakeTimeout: patience, AnonymousLifetime: time.Hour, MaxAnonymousPerSource: 64})
 	must.Do(mesh.t, err)
 	joins, err := port.Listen(peer.ProtoJoin, peer.Nobody)
 	must.Do(mesh.t, err)
@@ -172,6 +173,10 @@ func (mesh *testMesh) serve(cert *tls.Certificate, admit enroll.Admit, locate ..
 			return mesh.secret.PublicKey()
 		}
 		return nil
+	}
+
+	if mesh.configure != nil {
+		mesh.configure(server)
 	}
 
 	if mesh.checks != nil && admit != nil {

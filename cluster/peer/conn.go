@@ -21,6 +21,8 @@ type Conn struct {
 	check   check
 	release func() // stops tracking; idempotent
 	ending  atomic.Bool
+	// leaveGate exempts the connection from eviction. It is nil unless the peer is untrusted.
+	leaveGate func()
 
 	roundTrip time.Duration // zero unless this side dialed directly
 }
@@ -38,6 +40,14 @@ func (c *Conn) Peer() (Info, error) {
 	}
 	info.RemoteAddr = c.RemoteAddr()
 	return info, nil
+}
+
+// Protect keeps newer connections from evicting the connection of an anonymous peer that has authenticated by
+// other means. The caller must limit how often it does so. Config.AnonymousLifetime still applies.
+func (c *Conn) Protect() {
+	if c.leaveGate != nil {
+		c.leaveGate()
+	}
 }
 
 // Close closes the connection.

@@ -45,7 +45,7 @@ type Config struct {
 
 	HandshakeTimeout       time.Duration // default 10s
 	MaxHandshakes          int           // concurrent handshakes; default 512
-	MaxHandshakesPerSource int           // concurrent handshakes from one address; default 64
+	MaxHandshakesPerSource int           // concurrent handshakes from one address; default 128
 	// HandshakePatience is how long a new handshake may wait for a free slot before it evicts the oldest
 	// handshake. The default is 1s.
 	HandshakePatience time.Duration
@@ -54,7 +54,7 @@ type Config struct {
 	// MaxAnonymous limits the connections on protocols with the Nobody policy. Removed nodes have a separate
 	// limit of the same size. The default is 256.
 	MaxAnonymous          int
-	MaxAnonymousPerSource int           // like MaxAnonymous, but per source address; default 64
+	MaxAnonymousPerSource int           // like MaxAnonymous, but per source address; default 128
 	AnonymousLifetime     time.Duration // maximum age of an anonymous connection; default 1m
 
 	// Linger is how long Recheck waits before it closes a connection, by protocol, so that the peer can still
@@ -67,17 +67,19 @@ const (
 	maxHandshakes     = 512
 	maxConns          = 16384
 	maxConnsPerSource = 1024
+	// maxUntrustedPerSource leaves room for the nodes behind a NAT gateway that all join at the same moment.
+	maxUntrustedPerSource = 128
 )
 
 func (c Config) withDefaults() Config {
 	fallback.Positive(&c.HandshakeTimeout, 10*time.Second)
 	fallback.Positive(&c.MaxHandshakes, maxHandshakes)
-	fallback.Positive(&c.MaxHandshakesPerSource, 64)
+	fallback.Positive(&c.MaxHandshakesPerSource, maxUntrustedPerSource)
 	fallback.Positive(&c.HandshakePatience, time.Second)
 	fallback.Positive(&c.MaxConns, maxConns)
 	fallback.Positive(&c.MaxConnsPerSource, maxConnsPerSource)
 	fallback.Positive(&c.MaxAnonymous, 256)
-	fallback.Positive(&c.MaxAnonymousPerSource, 64)
+	fallback.Positive(&c.MaxAnonymousPerSource, maxUntrustedPerSource)
 	fallback.Positive(&c.AnonymousLifetime, time.Minute)
 	fallback.Logger(&c.Logger)
 	fallback.Clock(&c.Clock)

@@ -164,6 +164,7 @@ func (p *Port) admit(c *Conn, bounded *ratelimit.Gate) (release func(), ok bool)
 		if evicted {
 			p.metrics.evicted.WithLabelValues("anonymous").Inc()
 		}
+		c.leaveGate = leave
 		timer := time.AfterFunc(p.config.AnonymousLifetime, func() { _ = raw.Close() })
 		return func() { timer.Stop(); leave() }, true
 	}

@@ -18,7 +18,7 @@ func TestAllSignatureVerificationsAreReviewed(t *testing.T) {
 		// Signatures by a provisioning key.
 		"keyring/join.go":                1, // called by the next two files
 		"node/control/provision/join.go": 3, // also verifies the token; the other two checks use the node's keys
-		"cluster/enroll/server.go":       1, // uses Key.Proof
+		"cluster/enroll/joinlimits.go":   1, // uses Key.Proof
 		"node/service/key.go":            1, // uses Key.Proof
 		"cluster/enroll/check.go":        1, // also verifies the token, in Checks.Decide
 		// Signatures by the keys of nodes, CAs, administrators and sessions.
