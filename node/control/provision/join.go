@@ -28,6 +28,10 @@ import (
 
 const joinVersion = 1
 
+// recordsOfJoin is how many records a proxy's join usually writes: the node, its session key, and the keys of
+// three recipient groups.
+const recordsOfJoin = 5
+
 // errJoin is the only error returned until the provisioning key's signature has been verified, so that an
 // unauthenticated client learns nothing, not even whether the key exists.
 var errJoin = fault.New(fault.Unauthenticated,
@@ -74,14 +78,16 @@ func (s *Service) Join(ctx context.Context, a JoinAttempt) (*iapmeshv1.JoinRespo
 	var node *keyring.Node
 	var at revision.Revision
 	err = s.withDeparture(ctx, false, func(d *departure) (err error) {
-		at, err = s.Act(ctx, "join", func(t *txn.Tx) (err error) {
+		decide := func(t *txn.Tx) (err error) {
+			t.IncludeWritesInView() // limits, names and tokens also count the earlier joins of the batch
 			j.replaces, j.departure = nil, d
 			resumed := false
 			if node, resumed, err = s.enrol(t, j); err == nil {
 				recordJoin(t, j, node, resumed)
 			}
 			return err
-		})
+		}
+		at, err = s.ActTogether(ctx, txn.Routine{What: "join", Records: recordsOfJoin, Decide: decide})
 		return err
 	})
 	if err != nil {
@@ -239,8 +245,10 @@ func (s *Service) enrol(t *txn.Tx, j *joiner) (node *keyring.Node, resumed bool,
 		return known, true, resume(key, known, j)
 	}
 
-	if err := errors.Join(checkKeyUnused(t, wording.JoinPrefix+"node key", j.nodeKey),
-		checkKeyUnused(t, wording.JoinPrefix+"session key", j.body.SessionPublicKey)); err != nil {
+	// The records that the join creates are guarded. The other uses of its keys need no guard, which would
+	// halve the size of a batch, because all keys are added by serialized commits.
+	if err := errors.Join(checkKeyAbsent(t.Exists, wording.JoinPrefix+"node key", j.nodeKey),
+		checkKeyAbsent(t.Exists, wording.JoinPrefix+"session key", j.body.SessionPublicKey)); err != nil {
 		return nil, false, err
 	}
 
@@ -290,10 +298,13 @@ func (s *Service) admit(t *txn.Tx, key *keyring.Key, j *joiner) (keyring.Node, e
 	if old != nil { // the old node must leave first, so do not count it against the key's limit
 		oldID = old.ID
 	}
+	active := 0
+	if key.MaxActive > 0 { // counting visits every node of the mesh
+		active = t.View.Keyring.CountActive(key.ID, oldID)
+	}
 	admitted, err := keyring.AdmitJoin(*key, keyring.JoinFacts{
 		Now: t.Now, Node: keyring.NodeID(j.nodeKey), Name: b.Name, Roles: state.RolesOf(b.Roles), Region: b.Region,
-		SourceIP:    j.source,
-		ActiveNodes: t.View.Keyring.CountActive(key.ID, oldID), Voucher: j.voucher(),
+		SourceIP: j.source, ActiveNodes: active, Voucher: j.voucher(),
 	})
 	if err != nil {
 		return keyring.Node{}, err

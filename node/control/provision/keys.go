@@ -316,6 +316,14 @@ func needsApproval(t *txn.Tx, grants []keyring.Role) (bool, error) {
 // made for one purpose could be accepted for another. The what argument describes the key in the error
 // message.
 func checkKeyUnused(t *txn.Tx, what string, public ed25519.PublicKey) error {
+	return checkKeyAbsent(func(path string) (bool, error) {
+		e, err := t.Get(path)
+		return e != nil, err
+	}, what, public)
+}
+
+// checkKeyAbsent is like checkKeyUnused, but looks records up with exists.
+func checkKeyAbsent(exists func(path string) (bool, error), what string, public ed25519.PublicKey) error {
 	for _, known := range []struct{ path, as string }{
 		{state.KeyPath(keyring.KeyID(public)), "a provisioning key"},
 		{state.AdminPath(keyring.AdminID(public)), "an administrator's"},
@@ -323,11 +331,11 @@ func checkKeyUnused(t *txn.Tx, what string, public ed25519.PublicKey) error {
 		{state.FormerPath(keyring.NodeID(public)), "a node's"},
 		{state.SigningKeyPath(keyring.SigningKID(keyring.SigningSession, public)), "a session key"},
 	} {
-		have, err := t.Get(known.path)
+		have, err := exists(known.path)
 		if err != nil {
 			return err
 		}
-		if have != nil {
+		if have {
 			return fault.WithCode(fault.New(fault.Conflict, "%s: it is %s already: make a new key", what, known.as),
 				diag.ErrorAlreadyExists, diag.Key.Ref(keyring.KeyID(public)))
 		}

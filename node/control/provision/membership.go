@@ -16,7 +16,7 @@ import (
 
 // Confirm activates an enrolled node. The node calls it with its new certificate.
 func (s *Service) Confirm(ctx context.Context, nodeID string) (revision.Revision, error) {
-	return s.ActConcurrently(ctx, "confirm", func(t *txn.Tx) error {
+	return s.ActTogether(ctx, txn.Routine{What: "confirm", Records: 1, Decide: func(t *txn.Tx) error {
 		t.Upkeep(action.OfNodes)
 		n, err := t.Node(nodeID)
 		if err != nil {
@@ -31,7 +31,7 @@ func (s *Service) Confirm(ctx context.Context, nodeID string) (revision.Revision
 		}
 		t.Put(state.PutNode(&confirmed))
 		return nil
-	})
+	}})
 }
 
 // Renew issues a new certificate for an enrolled node's existing key, and reactivates the node if it has

@@ -194,7 +194,8 @@ func (s *Series) end(ctx context.Context, await bool) {
 		w.log(ctx, &d.record)
 	}
 	err := w.deliver(ctx, s.key, s.at, recordsOf(s.committed))
-	if err == nil && await && w.awaitShipped(ctx, w.pending.safety(s.key)) {
+	// During a burst of joins, save a commit: WritePending deletes the pending records in bulk.
+	if err == nil && await && w.awaitShipped(ctx, w.pending.safety(s.key)) && w.together.length() == 0 {
 		err = w.deletePending(ctx, []string{s.key})
 	}
 	if err != nil {

@@ -81,6 +81,12 @@ func (t *Tx) keepCompatible(features feature.Table) error {
 	if err := t.Require(newFeatures); err != nil {
 		return err
 	}
+	if t.batched && len(newFeatures) > 0 { // a node that lacks a feature may be joining in this commit
+		after := Tx{View: t.viewWithWrites()}
+		if err := after.Require(newFeatures); err != nil {
+			return err
+		}
+	}
 	if len(feature.Missing(newFeatures, t.View.FeaturesInUse())) == 0 {
 		return nil
 	}

@@ -272,7 +272,7 @@ func (w *Writer) WritePending(ctx context.Context, _ *state.View) error {
 	if refusal != nil && len(done) == 0 && len(entries) > maxPending {
 		return errors.Join(refusal, w.dropPending(ctx, entries))
 	}
-	if len(done) < minDeleteBatch && w.queue.busy() {
+	if len(done) < minDeleteBatch && w.Queued() > 0 {
 		return refusal
 	}
 	return errors.Join(refusal, w.deletePending(ctx, done))

@@ -4,17 +4,18 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"maps"
 	"slices"
 	"sync"
 
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
 // Every commit is sent to every node. In a large mesh, the routine changes that each node causes daily are
-// therefore queued and committed in batches (docs/decisions/0081).
+// therefore queued and committed in batches (docs/decisions/0081). Joins are batched too, but they wait in a
+// queue of their own, which is committed as soon as possible.
 
 // LargeMesh is the number of trusted nodes at which the leader starts to spread its work over time.
 const LargeMesh = 100
@@ -23,47 +24,60 @@ const LargeMesh = 100
 // delayed for long.
 const maxBatches = 5
 
-// Routine is a small change that can be delayed by a few seconds and committed in a batch.
+// Routine is a small change that can be committed in a batch.
 type Routine struct {
-	// What names the change and its subject. Only one change with a given name is queued at a time.
+	// What names the change and its subject. ActInBatch and ActSoon queue only one change with a given name at
+	// a time.
 	What string
-	// Records is how many records Decide reads or writes.
+	// Records is how many records Decide usually reads or writes.
 	Records int
 	// Decide makes the change, like the decide argument of Act. It shares its Tx with other changes, whose
-	// writes are not visible in Tx.View.
+	// writes are visible in Tx.View only after Tx.IncludeWritesInView.
 	Decide func(*Tx) error
-	// Urgent makes the change bypass the queue.
+	// Urgent makes ActInBatch and ActSoon bypass the queue.
 	Urgent bool
 }
 
 // queued is a change in the queue.
 type queued struct {
 	Routine
-	gone <-chan struct{} // closed when the caller stops waiting; nil if there is no caller
-	done chan struct{}   // closed once at and err are set
-	at   store.Revision
-	err  error
+	caller context.Context // nil if no caller waits for the change
+	done   chan struct{}   // closed once at and err are set
+	at     store.Revision
+	err    error
+}
+
+// await waits for the outcome of a change, or until ctx is done.
+func (c *queued) await(ctx context.Context) (store.Revision, error) {
+	select {
+	case <-c.done:
+		return c.at, c.err
+	case <-ctx.Done():
+		return store.Revision{}, fmt.Errorf("%s: %w", c.What, fault.Wrap(fault.Unavailable, context.Cause(ctx)))
+	}
 }
 
 type queue struct {
 	mu      sync.Mutex
 	waiting []*queued          // oldest first; guarded by mu
 	byName  map[string]*queued // changes that are queued or being committed; guarded by mu
+	// draining is true while a batch of ActTogether is being gathered or committed. Guarded by mu.
+	draining bool
 }
 
-// add queues a change. If a change with the same name is already queued, add returns that change and false.
-func (q *queue) add(r Routine, gone <-chan struct{}) (in *queued, added bool) {
+// add queues a change and returns it. If a change with the same name is already queued, add returns that
+// change instead.
+func (q *queue) add(in *queued) *queued {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	if other := q.byName[r.What]; other != nil {
-		return other, false
+	if other := q.byName[in.What]; other != nil {
+		return other
 	}
 	if q.byName == nil {
 		q.byName = map[string]*queued{}
 	}
-	in = &queued{Routine: r, gone: gone, done: make(chan struct{})}
-	q.waiting, q.byName[r.What] = append(q.waiting, in), in
-	return in, true
+	q.waiting, q.byName[in.What] = append(q.waiting, in), in
+	return in
 }
 
 // take removes and returns the oldest changes that fit in one commit. If full is true, it returns nil unless
@@ -83,11 +97,21 @@ func (q *queue) take(full bool) []*queued {
 	return batch
 }
 
-func (q *queue) busy() bool {
+// putBack returns changes that did not fit in a commit to the front of the queue.
+func (q *queue) putBack(changes []*queued) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	return len(q.waiting) > 0
+	q.waiting = slices.Insert(q.waiting, 0, changes...)
 }
+
+func (q *queue) length() int {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	return len(q.waiting)
+}
+
+// Queued returns the number of changes that are waiting for a batch.
+func (w *Writer) Queued() int { return w.queue.length() + w.together.length() }
 
 func (q *queue) finish(c *queued, at store.Revision, err error) {
 	q.mu.Lock()
@@ -106,14 +130,14 @@ func (q *queue) refuseAll() {
 	}
 }
 
-// enqueue queues a change. It returns nil if the term has ended, because nothing would commit the change.
-func (w *Writer) enqueue(r Routine, gone <-chan struct{}) (in *queued, added bool) {
+// enqueue is like queue.add, but returns nil if the term has ended, because nothing would commit the change.
+func (w *Writer) enqueue(in *queued) *queued {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if w.term == 0 {
-		return nil, false
+		return nil
 	}
-	return w.queue.add(r, gone)
+	return w.queue.add(in)
 }
 
 func (w *Writer) shouldQueue(r Routine) bool {
@@ -125,17 +149,16 @@ func (w *Writer) shouldQueue(r Routine) bool {
 // CommitBatches has committed it.
 func (w *Writer) ActInBatch(ctx context.Context, r Routine) (store.Revision, error) {
 	for w.shouldQueue(r) {
-		in, added := w.enqueue(r, ctx.Done())
+		own := &queued{Routine: r, caller: ctx, done: make(chan struct{})}
+		in := w.enqueue(own)
 		if in == nil {
 			break // Act returns the NotLeaderError
 		}
-		select {
-		case <-in.done:
-			if added {
-				return in.at, in.err
-			}
-		case <-ctx.Done():
-			return store.Revision{}, fmt.Errorf("%s: %w", r.What, fault.Wrap(fault.Unavailable, context.Cause(ctx)))
+		if in == own {
+			return own.await(ctx)
+		}
+		if err := wait.For(ctx, in.done); err != nil {
+			return store.Revision{}, fmt.Errorf("%s: %w", r.What, fault.Wrap(fault.Unavailable, err))
 		}
 	}
 	return w.Act(ctx, r.What, r.Decide)
@@ -147,15 +170,16 @@ func (w *Writer) ActInBatch(ctx context.Context, r Routine) (store.Revision, err
 func (w *Writer) ActSoon(ctx context.Context, changes []Routine) error {
 	var now queue
 	for _, r := range changes {
+		in := &queued{Routine: r, done: make(chan struct{})}
 		if w.shouldQueue(r) {
-			w.enqueue(r, nil)
+			w.enqueue(in)
 		} else {
-			now.add(r, nil)
+			now.add(in)
 		}
 	}
 	var errs []error
 	for batch := now.take(false); len(batch) > 0; batch = now.take(false) {
-		errs = append(errs, w.commitBatch(ctx, &now, batch))
+		errs = append(errs, w.commitBatch(ctx, &now, batch, func() {}))
 	}
 	return errors.Join(errs...)
 }
@@ -177,65 +201,7 @@ func (w *Writer) commitBatches(ctx context.Context, full bool) error {
 		if len(batch) == 0 {
 			break
 		}
-		errs = append(errs, w.commitBatch(ctx, &w.queue, batch))
+		errs = append(errs, w.commitBatch(ctx, &w.queue, batch, func() {}))
 	}
 	return errors.Join(errs...)
-}
-
-// commitBatch commits changes together, and returns the errors of the changes that have no waiting caller. A
-// refused change does not affect the others.
-func (w *Writer) commitBatch(ctx context.Context, q *queue, batch []*queued) error {
-	refused := make([]error, len(batch))
-	s := w.Series()
-	at, err := s.Act(ctx, "commit routine changes", func(t *Tx) error {
-		for i, c := range batch {
-			select {
-			case <-c.gone:
-				refused[i] = fault.New(fault.Unavailable, "the caller is no longer waiting")
-			default:
-				refused[i] = t.try(c.Decide)
-			}
-		}
-		return nil
-	})
-
-	// For the shared queue, leave the pending records to WritePending, which deletes them in bulk.
-	s.end(ctx, q != &w.queue)
-
-	var errs []error
-	for i, c := range batch {
-		switch {
-		// Retry each change separately, because only one of them may have been refused.
-		case err != nil && len(batch) > 1 && !fault.Is(err, fault.Unavailable):
-			errs = append(errs, w.commitBatch(ctx, q, []*queued{c}))
-			continue
-		case err != nil:
-			q.finish(c, store.Revision{}, err)
-		case refused[i] != nil:
-			q.finish(c, store.Revision{}, fmt.Errorf("%s: %w", c.What, refused[i]))
-		default:
-			q.finish(c, at, nil)
-		}
-
-		if c.gone == nil && !fault.Is(c.err, fault.Conflict) {
-			errs = append(errs, c.err)
-		}
-	}
-	return errors.Join(errs...)
-}
-
-// try runs decide, and rolls back its writes if it fails. As in Act, each decision must declare its own
-// action, and cannot rely on the action of another decision in the batch.
-func (t *Tx) try(decide func(*Tx) error) error {
-	puts, deletes, actions, upkeep := maps.Clone(t.puts), maps.Clone(t.deletes), len(t.actions), t.upkeep
-	t.upkeep = 0
-	err := decide(t)
-	if err == nil && t.upkeep == 0 && len(t.actions) == actions && t.Writes() > len(puts)+len(deletes) {
-		err = errNoAction()
-	}
-	if err != nil {
-		t.puts, t.deletes, t.actions = puts, deletes, t.actions[:actions]
-	}
-	t.upkeep = max(t.upkeep, upkeep)
-	return err
 }

@@ -35,6 +35,7 @@ type Tx struct {
 	deletes map[string]bool
 	actions []declared
 	upkeep  action.Upkeep
+	batched bool // several decisions share the commit
 }
 
 // NewTx returns a Tx for reading without a Writer, or for the first commit of a mesh.

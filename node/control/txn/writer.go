@@ -70,7 +70,8 @@ type Writer struct {
 
 	lostLogs lostLogNodes // control nodes that have lost their log
 	pending  pendingKeys
-	queue    queue
+	queue    queue // routine changes
+	together queue // calls of ActTogether
 }
 
 // New returns a Writer.
