@@ -12,6 +12,7 @@
 //  3. Audit: the audit log verifies, or reports exactly what was lost.
 //  4. Atomicity: an interrupted change settles as zero or one executions, or a warning's command completes it.
 //     A change that the client retries happens once and succeeds. A refusal means that nothing changed.
+//     Concurrent joins respect use limits, active limits, unique names and single-use tokens.
 //
 // A failure prints its seed and a shortened sequence, which can be replayed:
 //

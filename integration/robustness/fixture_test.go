@@ -165,8 +165,13 @@ func (f *fixture) newNodes(count int) (ids []string) {
 
 // newJoin makes a new identity the fixture's node, and returns a function that joins the mesh with it.
 func (f *fixture) newJoin(secret keyring.ProvisioningSecret, index int) func(context.Context) error {
-	name := fmt.Sprint(f.name, "-", index)
-	id, err := identity.Open(f.t.Context(), identity.Config{Directory: seal.Directory{Path: filepath.Join(f.dir, name)},
+	return f.newJoinAs(secret, index, fmt.Sprint(f.name, "-", index), "")
+}
+
+// newJoinAs is like newJoin, for a node with the given name and, unless it is empty, a platform's token.
+func (f *fixture) newJoinAs(secret keyring.ProvisioningSecret, index int, name, token string) func(context.Context) error {
+	dir := filepath.Join(f.dir, fmt.Sprint(f.name, "-", index))
+	id, err := identity.Open(f.t.Context(), identity.Config{Directory: seal.Directory{Path: dir},
 		Name: name, Region: f.name, Roles: []string{"proxy"}})
 	f.must(err)
 	member, err := id.Member()
@@ -187,6 +192,9 @@ func (f *fixture) newJoin(secret keyring.ProvisioningSecret, index int) func(con
 		Advertise: &iapmeshv1.Addresses{Mesh: f.unusedAddress, Gossip: f.unusedAddress, Proxy: f.unusedAddress},
 		Pinned:    func(pin [32]byte) peer.Pinned { return peer.Pinned{Pin: pin, NetDial: from.DialContext} },
 		Logger:    slog.New(slog.DiscardHandler),
+	}
+	if token != "" {
+		req.Token = func(context.Context) (string, error) { return token, nil }
 	}
 	var contact identity.Contact
 	for _, m := range f.reachableControls() {

@@ -93,6 +93,8 @@ func (s sequence) operations() []operation {
 		op("restore-etcd", 0, (*cluster).restoreEtcd),
 		op("interrupt", 0, (*cluster).interrupt, changeNames(), faults, faultPoints), // see addInterrupts
 
+		op("join-at-once", 0, (*cluster).joinAtOnce, joinFaults), // see addConcurrentJoins
+
 		op("cut-link", 0, (*cluster).cutLink, linkEnds, linkEnds, linkCuts, sessionRevocations), // see addOutages
 		op("reboot", 0, (*cluster).reboot, rebootedNodes, downtimes, sessionRevocations),
 		op("recover", 0, (*cluster).revokeAndRecover, survivors, signedRevocations),
@@ -199,6 +201,7 @@ func generate(seed uint64, length int) sequence {
 	s.addEtcdRestores(rand.New(rand.NewPCG(seed, 4)))
 	s.addOutages(rand.New(rand.NewPCG(seed, 5)))
 	s.addMissedBlocks(rand.New(rand.NewPCG(seed, 6)))
+	s.addConcurrentJoins(rand.New(rand.NewPCG(seed, 7)))
 	return s
 }
 
