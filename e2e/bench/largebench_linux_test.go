@@ -32,6 +32,7 @@ type largeBench struct {
 	empty    meshCost            // cost of the idle mesh without hollow nodes
 	small    map[string]meshCost // costs at a tenth of the size, by row
 	full     map[string]meshCost
+	fleet    map[string]meshCost // costs of the fleet rows
 }
 
 // TestLargeMeshCosts implements `make bench-mesh`; see docs/performance.md. It fails if the mesh
@@ -40,7 +41,7 @@ type largeBench struct {
 // ROWS selects among idle, growth, join, departure, revocation, vanish, leader and fleet. The fleet group
 // consists of session-keys, provisioning-key, ca, busy-revocation, revoke-node, mass-join and cascade. Each
 // of these lasts until there has been no commit for 5 s. A mass join and a cascade affect a tenth of the
-// nodes.
+// nodes. The nodes of a mass join all join at once.
 //
 // Hollow (simulated) nodes ping every second while the idle mesh is measured, and every three seconds
 // otherwise. The growth row compares CPU time per node with a smaller mesh; for idle figures, it first
@@ -69,10 +70,7 @@ func TestLargeMeshCosts(t *testing.T) {
 		t.Skip("make bench-mesh runs this test")
 	}
 
-	size, err := strconv.Atoi(os.Getenv("IAPMESH_NODES"))
-	if err != nil || size < 2*nodesPerRegion || size > 50_000 {
-		t.Fatalf("NODES must be a number from %d to 50000", 2*nodesPerRegion)
-	}
+	size := meshSize(t)
 	rows, err := regexp.Compile(os.Getenv("IAPMESH_ROWS"))
 	if err != nil {
 		t.Fatalf("ROWS is not a valid regular expression: %v", err)
@@ -81,16 +79,8 @@ func TestLargeMeshCosts(t *testing.T) {
 		return
 	}
 
-	config := largeConfig{size: size, quietPeriod: time.Second, patience: 10 * time.Minute,
-		profiles: os.Getenv("IAPMESH_PROFILES"), defaultTimeouts: true}
-	if config.profiles != "" {
-		if err := os.MkdirAll(config.profiles, 0o755); err != nil {
-			t.Fatal(err)
-		}
-	}
-
-	b := &largeBench{largeMesh: startLargeMesh(t, config), rows: rows, small: map[string]meshCost{},
-		full: map[string]meshCost{}}
+	b := startLargeBench(t, size, os.Getenv("IAPMESH_PROFILES"))
+	b.rows = rows
 	defer func() { fmt.Printf("\nWith %d hollow nodes:\n%s\n\n", size, strings.Join(b.results, "\n")) }()
 
 	b.row("growth", b.measureSmall)
@@ -124,6 +114,32 @@ func TestLargeMeshCosts(t *testing.T) {
 		t.Errorf("user requests failed during the benchmark: %v", err)
 	}
 	b.row("departure", b.measureDepartureAlone)
+}
+
+// meshSize returns the number of hollow nodes that NODES asks for.
+func meshSize(t *testing.T) int {
+	t.Helper()
+	size, err := strconv.Atoi(os.Getenv("IAPMESH_NODES"))
+	if err != nil || size < 2*nodesPerRegion || size > 50_000 {
+		t.Fatalf("NODES must be a number from %d to 50000", 2*nodesPerRegion)
+	}
+	return size
+}
+
+// startLargeBench starts a mesh that has room for size hollow nodes. Unless profiles is empty, it is the
+// directory for CPU profiles.
+func startLargeBench(t *testing.T, size int, profiles string) *largeBench {
+	t.Helper()
+	if profiles != "" {
+		if err := os.MkdirAll(profiles, 0o755); err != nil {
+			t.Fatal(err)
+		}
+	}
+
+	config := largeConfig{size: size, quietPeriod: time.Second, patience: 10 * time.Minute, profiles: profiles,
+		defaultTimeouts: true}
+	return &largeBench{largeMesh: startLargeMesh(t, config), small: map[string]meshCost{},
+		full: map[string]meshCost{}, fleet: map[string]meshCost{}}
 }
 
 // row runs a measurement if ROWS matches one of its names, which are separated by "|".

@@ -87,12 +87,16 @@ type Hollow struct{ pool *hollow.Pool }
 
 // Joining holds the arguments of Hollow.Join.
 type Joining struct {
-	Mesh  hollow.Mesh
-	Specs []hollow.Spec
+	Mesh   hollow.Mesh
+	Specs  []hollow.Spec
+	AtOnce int // how many nodes join concurrently
 }
 
-func (h *Hollow) Join(j Joining, _ *Nothing) error {
-	return h.pool.Join(context.Background(), j.Mesh, j.Specs)
+func (h *Hollow) Join(j Joining, _ *Nothing) error { return h.JoinAndCount(j, new(int)) }
+
+func (h *Hollow) JoinAndCount(j Joining, attempts *int) (err error) {
+	*attempts, err = h.pool.Join(context.Background(), j.Mesh, j.Specs, j.AtOnce)
+	return err
 }
 
 func (h *Hollow) Start(meshSize int, _ *Nothing) error {

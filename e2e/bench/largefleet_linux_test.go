@@ -71,21 +71,6 @@ func (m *largeMesh) revokeLeakedKey() error {
 	return err
 }
 
-// joinMany adds nodes to new regions while all other nodes are following the state. It returns once the new
-// nodes can sign sessions.
-func (m *largeMesh) joinMany(count int) error {
-	specs := map[*hollowPool][]hollow.Spec{}
-	for range count {
-		s, pool := m.newHollow(m.made/nodesPerRegion, fleetKey)
-		specs[pool] = append(specs[pool], s)
-	}
-
-	if err := errors.Join(m.joinAll(specs), m.startHollow()); err != nil {
-		return err
-	}
-	return m.awaitAll("all have a session key", func(s hollow.Status) bool { return s.SessionKey != "" })
-}
-
 // measureFleet measures one operation until commits have stopped. count is the number of nodes or keys that
 // the operation changes, and budget is how many bytes a follower may receive for each of them, or 0 for no
 // budget.
@@ -105,6 +90,7 @@ func (b *largeBench) measureFleet(name string, count int, budget float64, operat
 	}
 
 	c = c.each(1, b.baseline)
+	b.fleet[name] = c
 	b.say("  %s: %s", name, c)
 	perNode := c.bytes / float64(count)
 	if budget > 0 {
@@ -134,11 +120,6 @@ func (b *largeBench) measureNodeRevocation() error {
 
 func (b *largeBench) measureCascade() error {
 	return b.measureFleet("cascade", len(b.nodesOf(leakedKey)), 0, b.revokeLeakedKey)
-}
-
-func (b *largeBench) measureMassJoin() error {
-	count := b.size / 10
-	return b.measureFleet("mass-join", count, 1500, func() error { return b.joinMany(count) })
 }
 
 // timeRevocations revokes signed-in users a second apart until stop is closed, and returns the median time.

@@ -22,6 +22,7 @@ import (
 const (
 	childPort      = ":6060"
 	nodesPerRegion = 25
+	joinsPerPool   = 32 // concurrent joins while the mesh grows
 	spareNodes     = 50 // room in the pools for nodes that join one by one
 )
 
@@ -50,7 +51,7 @@ func (m *largeMesh) startPools() {
 	if need := 3*m.size + 200; files < need { // An aggregator holds a connection and files for each node.
 		harness.Lacks(m.T, fmt.Sprintf("a limit of %d open files (ulimit -Hn)", need))
 	}
-	for i := range (m.size+m.size/10+spareNodes)*hollow.FilesPerNode/files + 1 {
+	for i := range (m.size+spareNodes)*hollow.FilesPerNode/files + 1 {
 		m.pools = append(m.pools, m.startPool(i))
 	}
 }
@@ -185,7 +186,7 @@ func (m *largeMesh) newHollow(region int, key string) (hollow.Spec, *hollowPool)
 }
 
 func (m *largeMesh) joining(specs []hollow.Spec) Joining {
-	j := Joining{Mesh: hollow.Mesh{Aggregator: m.ids[m.aggregator.Name]}, Specs: specs}
+	j := Joining{Mesh: hollow.Mesh{Aggregator: m.ids[m.aggregator.Name]}, Specs: specs, AtOnce: joinsPerPool}
 	for _, n := range m.controls {
 		j.Mesh.ControlNodes = append(j.Mesh.ControlNodes, n.API)
 	}

@@ -39,6 +39,7 @@ type Spec struct {
 	Address      netip.Addr // the local source address for the node's connections
 	Key          string     // the provisioning key
 	DialOut      bool       // the node is a site (a proxy with dial_out)
+	Gateway      netip.Addr // if set, the source address of the join, as behind a NAT gateway
 	WholeView    bool       // the node decodes all records; see site.go
 }
 
@@ -63,8 +64,8 @@ type node struct {
 
 // join enrolls the node and confirms the join, but does not start the node. Every running node would receive
 // each join's commits, so joining all nodes before starting any keeps the cost of a join independent of the
-// number of nodes.
-func (n *node) join(ctx context.Context, s Spec) error {
+// number of nodes. It adds one to attempts for each attempt to join.
+func (n *node) join(ctx context.Context, s Spec, attempts *atomic.Int64) error {
 	n.dialsOut, n.filter.all = s.DialOut, s.WholeView
 	secret, err := keyring.ParseSecret(s.Key)
 	if err != nil {
@@ -85,11 +86,19 @@ func (n *node) join(ctx context.Context, s Spec) error {
 	// Each control node limits the rate of joins with one key, so spread them as a load balancer would.
 	first := int(s.Address.As4()[3]) % len(n.mesh.ControlNodes)
 	addresses := slices.Concat(n.mesh.ControlNodes[first:], n.mesh.ControlNodes[:first])
+	dial := func(ctx context.Context, network, address string) (net.Conn, error) {
+		attempts.Add(1)
+		if !s.Gateway.IsValid() {
+			return n.dial(ctx, network, address)
+		}
+		// Bypass the pool's limit on handshakes, which would hide the control node's limits for one address.
+		return (&net.Dialer{LocalAddr: &net.TCPAddr{IP: s.Gateway.AsSlice()}}).DialContext(ctx, network, address)
+	}
 	e, err := enroll.Join(ctx, enroll.Request{
 		Addresses: addresses, Secret: secret, JoinID: [16]byte(n.id.JoinID), NodeKey: n.id.NodeKey(),
 		SessionKey: n.id.SessionKey(), SealingKey: member.Key.PublicKey(), Name: s.Name, Region: s.Region,
 		Roles: roles(), Advertise: n.addresses(), Logger: n.logger,
-		Pinned: func(pin [32]byte) peer.Pinned { return peer.Pinned{Pin: pin, NetDial: n.dial} },
+		Pinned: func(pin [32]byte) peer.Pinned { return peer.Pinned{Pin: pin, NetDial: dial} },
 	})
 	if err != nil {
 		return err

@@ -26,7 +26,7 @@ import (
 // aggregator, one to each of three control nodes, and three more while it checks its status with them.
 const FilesPerNode = 12
 
-// parallelism is the number of nodes in a pool that join or start concurrently.
+// parallelism is the number of nodes in a pool that start concurrently.
 const parallelism = 4
 
 // Mesh identifies the real nodes that hollow nodes connect to.
@@ -66,13 +66,15 @@ type run struct {
 	released bool // set by Follow; guarded by Pool.mu
 }
 
-// Join creates nodes and enrolls them in the mesh, without starting them.
-func (p *Pool) Join(ctx context.Context, mesh Mesh, specs []Spec) error {
-	return each(ctx, specs, func(ctx context.Context, s Spec) error {
+// Join creates nodes and enrolls them in the mesh, atOnce of them at a time, without starting them. It
+// returns the number of attempts that they made.
+func (p *Pool) Join(ctx context.Context, mesh Mesh, specs []Spec, atOnce int) (int, error) {
+	var attempts atomic.Int64
+	err := eachAtOnce(ctx, atOnce, specs, func(ctx context.Context, s Spec) error {
 		n := &node{directory: seal.Directory{Path: filepath.Join(p.dir, s.Name)}, address: s.Address,
 			filter: &filter{}, logger: p.logger.With("name", s.Name), mesh: mesh, mayAsk: &p.mayAsk,
 			pingAlways: &p.pingAlways, handshakes: p.handshakes, statusChecks: p.statusChecks}
-		if err := n.join(ctx, s); err != nil {
+		if err := n.join(ctx, s, &attempts); err != nil {
 			return fmt.Errorf("%s: %w", s.Name, err)
 		}
 		p.mu.Lock()
@@ -80,6 +82,7 @@ func (p *Pool) Join(ctx context.Context, mesh Mesh, specs []Spec) error {
 		p.nodes[s.Name] = n
 		return nil
 	})
+	return int(attempts.Load()), err
 }
 
 // Start starts all stopped nodes, and returns once the leader has responded to each. The nodes do not follow
@@ -277,8 +280,12 @@ func (r *run) status() Status {
 }
 
 func each[T any](ctx context.Context, all []T, f func(context.Context, T) error) error {
+	return eachAtOnce(ctx, parallelism, all, f)
+}
+
+func eachAtOnce[T any](ctx context.Context, atOnce int, all []T, f func(context.Context, T) error) error {
 	g, ctx := errgroup.WithContext(ctx)
-	g.SetLimit(parallelism)
+	g.SetLimit(atOnce)
 	for _, one := range all {
 		g.Go(func() error {
 			if err := ctx.Err(); err != nil {
