@@ -12,6 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/text/usertext"
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/session"
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
@@ -30,12 +31,12 @@ func isCritical(folded []byte) bool {
 // ownHeaders is the set of headers that clients may not send to a specific route, in addition to the headers
 // that are stripped on every route.
 type ownHeaders struct {
-	names         map[string]bool // names as folded by identity.FoldHeader
-	impersonation bool            // all Impersonate-* headers
+	names         resource.HeaderSet // a valid name in lowercase equals its result from identity.FoldHeader
+	impersonation bool               // all Impersonate-* headers
 }
 
 func (o ownHeaders) has(folded []byte) bool {
-	return len(o.names) > 0 && o.names[string(folded)] || o.impersonation && impersonates(folded)
+	return len(o.names) > 0 && o.names.ListedBy(string(folded)) != nil || o.impersonation && impersonates(folded)
 }
 
 // stripIdentity removes every spelling of the identity and path headers that clients must not set, including

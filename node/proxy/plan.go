@@ -52,7 +52,7 @@ type plan struct {
 	public   *public.Checker
 	// claimed holds the folded names of all routes' claim_headers. They are stripped on every route, because
 	// the values are unsigned, and another route may reach the same application at a different address.
-	claimed map[string]bool
+	claimed map[string]*resource.Route
 
 	relayConfig string // the value of headerRelay that names this configuration's revision
 }
@@ -128,7 +128,8 @@ func (p *Proxy) planFor(view *state.View) *plan {
 func (p *Proxy) makePlan(view *state.View) *plan {
 	c := view.Config
 	n := &plan{view: view, hosts: map[string]bool{}, public: public.NewChecker(c),
-		routes: map[*resource.Route]*routePlan{}, byName: map[string]*routePlan{}, claimed: map[string]bool{},
+		routes: map[*resource.Route]*routePlan{}, byName: map[string]*routePlan{},
+		claimed: map[string]*resource.Route{},
 		relayed: map[string]bool{}, private: view.Keyring.IsPrivate(p.cfg.Node)}
 	n.checked.Store(view)
 	n.relayConfig = relayConfig + view.ConfigRevision.Exact()
@@ -185,7 +186,7 @@ func (p *Proxy) planRoute(n *plan, r *resource.Route) *routePlan {
 	}
 	for _, name := range slices.Sorted(maps.Keys(r.Assertion.ClaimHeaders)) {
 		var buf [128]byte
-		n.claimed[string(identity.FoldHeader(&buf, name))] = true
+		n.claimed[string(identity.FoldHeader(&buf, name))] = r
 		rp.claims = append(rp.claims, claimHeader{http.CanonicalHeaderKey(name), r.Assertion.ClaimHeaders[name]})
 	}
 
@@ -231,29 +232,28 @@ func (p *Proxy) planRoute(n *plan, r *resource.Route) *routePlan {
 
 // planHeaders precomputes the headers that the route sets and strips. It must be called after claimed is
 // complete. The asserted argument is the route's entry in resource.AssertionHeaders.
-func (rp *routePlan) planHeaders(claimed map[string]bool, asserted map[string]*resource.Route) {
-	r := rp.route
-	rp.own = ownHeaders{names: claimed, impersonation: rp.namesImpersonation()}
-	if len(r.RequestHeaders)+len(r.SecretHeaders)+len(asserted) > 0 {
-		rp.own.names = maps.Clone(claimed)
-	}
-
+func (rp *routePlan) planHeaders(claimed map[string]*resource.Route, asserted resource.HeaderSet) {
+	r, set := rp.route, map[string]*resource.Route{}
 	var buf [128]byte
-	for name := range asserted {
-		rp.own.names[string(identity.FoldHeader(&buf, name))] = true
-	}
 	for name, value := range r.RequestHeaders {
-		rp.own.names[string(identity.FoldHeader(&buf, name))] = true
+		set[string(identity.FoldHeader(&buf, name))] = r
 		if value != "" {
 			rp.requests = append(rp.requests, header{http.CanonicalHeaderKey(name), value})
 		}
 	}
 	for name, secret := range r.SecretHeaders {
-		rp.own.names[string(identity.FoldHeader(&buf, name))] = true
+		set[string(identity.FoldHeader(&buf, name))] = r
 		rp.secrets = append(rp.secrets, &secretHeader{name: http.CanonicalHeaderKey(name), secret: secret})
 	}
 	for name, value := range r.ResponseHeaders {
 		rp.answers = append(rp.answers, header{http.CanonicalHeaderKey(name), value})
+	}
+
+	rp.own = ownHeaders{names: slices.Clone(asserted), impersonation: rp.namesImpersonation()}
+	for _, names := range []map[string]*resource.Route{claimed, set} {
+		if len(names) > 0 {
+			rp.own.names = append(rp.own.names, names)
+		}
 	}
 }
 

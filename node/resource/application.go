@@ -2,7 +2,6 @@ package resource
 
 import (
 	"cmp"
-	"maps"
 	"net/url"
 	"slices"
 	"strings"
@@ -10,13 +9,40 @@ import (
 	"github.com/iapmesh/iapmesh/internal/identity"
 )
 
+// HeaderSet is a set of lowercase header names, each with a route that lists it. It is a union of maps, which
+// the sets of many routes share.
+type HeaderSet []map[string]*Route
+
+// ListedBy returns a route that lists the header, or nil if the header is not in the set.
+func (s HeaderSet) ListedBy(name string) *Route {
+	for _, part := range slices.Backward(s) {
+		if r := part[name]; r != nil {
+			return r
+		}
+	}
+	return nil
+}
+
+// Without returns the sorted names that are in s, but not in other.
+func (s HeaderSet) Without(other HeaderSet) (names []string) {
+	for _, part := range s {
+		for name := range part {
+			if other.ListedBy(name) == nil {
+				names = append(names, name)
+			}
+		}
+	}
+	slices.Sort(names)
+	return slices.Compact(names)
+}
+
 // AssertionHeaders returns, for each route, the headers from which the route's application may read an
-// assertion: the assertion.headers of every route to that application. Each lowercase name maps to a route
-// that lists it. Headers that proxies always strip are left out.
+// assertion: the assertion.headers of every route to that application. Headers that proxies always strip are
+// left out.
 //
 // Two routes lead to the same application if they share an upstream address, in any region. Only the ingress
 // knows where a route without upstreams leads, so such a route is matched by host and audience instead.
-func AssertionHeaders(c *Configuration) map[*Route]map[string]*Route {
+func AssertionHeaders(c *Configuration) map[*Route]HeaderSet {
 	listed := map[applicationKey]map[string]*Route{}
 	for _, r := range c.Routes {
 		for _, header := range r.Assertion.Headers {
@@ -38,12 +64,13 @@ func AssertionHeaders(c *Configuration) map[*Route]map[string]*Route {
 		return nil
 	}
 
-	out := make(map[*Route]map[string]*Route, len(c.Routes))
+	out := make(map[*Route]HeaderSet, len(c.Routes))
 	for _, r := range c.Routes {
-		out[r] = map[string]*Route{}
 		_, matching := applicationKeys(c, r)
 		for _, key := range matching {
-			maps.Copy(out[r], listed[key])
+			if part := listed[key]; part != nil {
+				out[r] = append(out[r], part)
+			}
 		}
 	}
 	return out

@@ -232,7 +232,7 @@ func (c *Configuration) checkRoutes() []error {
 		}
 		for _, h := range r.requestHeaders() {
 			name := strings.ToLower(h)
-			if other := cmp.Or(claimed[name], asserted[r][name]); other != nil {
+			if other := cmp.Or(claimed[name], asserted[r].ListedBy(name)); other != nil {
 				errs = append(errs, r.Ref().errorf(fault.Invalid, "header %s cannot be set: Route/%s uses it to pass "+
 					"the user's identity, and both routes may point to the same application", h, other.Name))
 			}
