@@ -3,7 +3,6 @@ package policy
 import (
 	"cmp"
 	"fmt"
-	"reflect"
 	"slices"
 	"strconv"
 	"strings"
@@ -97,6 +96,8 @@ type callerSearch struct {
 	routes    []*search
 	account   *rule // an invariant's rule, which may name personal accounts; may be nil
 	realNames bool  // also vary the callers of forbids that name personal accounts
+	// varied, if not nil, holds the only rules whose conditions on the caller are varied.
+	varied map[*rule]bool
 
 	users    []identity.Identity
 	seen     map[string]bool
@@ -112,6 +113,7 @@ func (cs *callerSearch) run() {
 	var permits []*rule
 	var terms []*term
 	var accountTests []*nameTests
+	testsCaller := false
 	for _, x := range cs.routes {
 		for _, r := range x.at.rules() {
 			if !r.forbid {
@@ -119,7 +121,10 @@ func (cs *callerSearch) run() {
 			}
 			// A diff must also try the members of a group for which some personal accounts are denied.
 			if r.testsCaller() || cs.realNames && r.readsRealName() {
-				terms = slices.AppendSeq(terms, formulaOf(r).terms())
+				testsCaller = true
+				if cs.varied == nil || cs.varied[r] {
+					terms = slices.AppendSeq(terms, formulaOf(r).terms())
+				}
 			}
 			if r.readsRealName() {
 				accountTests = append(accountTests, &r.accounts)
@@ -145,7 +150,7 @@ func (cs *callerSearch) run() {
 				return
 			}
 			for _, x := range cs.routes {
-				cs.add(x.at.usersLike(variation, ownNames...), len(terms) > 0)
+				cs.add(x.at.usersLike(variation, ownNames...), testsCaller)
 			}
 		}
 	}
@@ -210,6 +215,10 @@ func Callers(routes []string, before, after *Set) (users map[string]identity.Ide
 		return nil, ""
 	}
 
+	cs.varied = map[*rule]bool{}
+	for _, r := range revealing(routes, before, after) {
+		cs.varied[r] = true
+	}
 	cs.run()
 	users = map[string]identity.Identity{}
 	for _, who := range cs.users {
@@ -226,11 +235,7 @@ func Callers(routes []string, before, after *Set) (users map[string]identity.Ide
 func changedRules(lists [2][]*rule) (out []*rule) {
 	for i, rules := range lists {
 		for _, r := range rules {
-			same := func(other *rule) bool {
-				return r.forbid == other.forbid && r.sameConditions(other) &&
-					reflect.DeepEqual(r.tree.Principal, other.tree.Principal)
-			}
-			if !slices.ContainsFunc(lists[1-i], same) {
+			if !slices.ContainsFunc(lists[1-i], r.equals) {
 				out = append(out, r)
 			}
 		}

@@ -38,6 +38,7 @@ type Set struct {
 	reach     func(route string) Reach
 	scratch   sync.Pool // holds *scratch values
 	sites     sync.Map  // route name to *site; see cachedSite
+	listed    sync.Map  // *rule → Policy; a global rule is listed for every route
 
 	deviceAuthorities []string // sorted
 }

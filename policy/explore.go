@@ -84,6 +84,8 @@ type walk struct {
 	// unproven holds, for each side, the reason why it may allow a request that no yielded request represents.
 	// An entry is empty if the walk was complete for that side.
 	unproven []string
+	// alone holds, for each of two sides, whether it may allow a yielded request that the other side denies.
+	alone [2]bool
 }
 
 // branch is a partial request in a walk, with only its first properties assigned.
@@ -134,6 +136,12 @@ func (w *walk) descend(b *branch, depth int) bool {
 	if depth == len(w.properties) {
 		w.steps += requestSteps
 		w.noteUnproven(b)
+		if len(b.sides) == 2 {
+			for i, st := range b.sides {
+				w.alone[i] = w.alone[i] || st.allows != no && b.sides[1-i].allows != yes
+			}
+		}
+
 		request := b.request
 		w.yielding = true
 		more := w.yield(&request)

@@ -43,7 +43,11 @@ func (s *Set) RoutePolicies(name string) []Policy {
 	}
 	out := []Policy{}
 	for _, r := range rt.rules() {
-		out = append(out, r.public())
+		p, ok := s.listed.Load(r)
+		if !ok {
+			p, _ = s.listed.LoadOrStore(r, r.public())
+		}
+		out = append(out, p.(Policy))
 	}
 	return out
 }

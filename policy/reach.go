@@ -56,7 +56,8 @@ type site struct {
 	// are unknown or the route has no permits yet.
 	anyProvider bool
 
-	lists atomic.Pointer[nameLists] // see listsBeside
+	lists  atomic.Pointer[nameLists]     // see listsBeside
+	shared atomic.Pointer[sharedForbids] // see forbidsSharedWith
 }
 
 func (s *Set) siteOf(name string) *site {

@@ -359,7 +359,7 @@ func TestCompareAgreesWithBruteForce(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 
-	differences := 0
+	differences, ruledOut := 0, 0
 	forEachSeed(t, func(u *universe, seed uint64) {
 		old := u.rules()
 		next := ruleSet{slices.Clone(old.allow), slices.Clone(old.deny), old.cedar}
@@ -388,12 +388,22 @@ func TestCompareAgreesWithBruteForce(t *testing.T) {
 					seed, loss, gain, old, next)
 			}
 
+			mayLose, mayGain := policy.MayChange(first, before.Policy.Slice(&first), after.Policy.Slice(&first),
+				func(*policy.Request) bool { return true })
+			if !mayLose || !mayGain {
+				ruledOut++
+			}
+
 			for _, r := range u.requests(who) {
 				got := answers(r)
 				if got[0] == got[1] {
 					continue
 				}
 				differences++
+				if got[0] && !mayLose || got[1] && !mayGain {
+					t.Fatalf("seed %d: MayChange ruled out the decisions (before, after) = %v for request %+v\nbefore: %+v\nafter: %+v",
+						seed, got, r, old, next)
+				}
 				if !found[got] {
 					t.Fatalf("seed %d: Compare missed the decisions (before, after) = %v for request %+v\nbefore: %+v\nafter: %+v",
 						seed, got, r, old, next)
@@ -402,8 +412,8 @@ func TestCompareAgreesWithBruteForce(t *testing.T) {
 		}
 	})
 
-	if differences == 0 {
-		t.Error("no generated change altered a decision, so the test checked nothing")
+	if differences == 0 || ruledOut == 0 {
+		t.Errorf("%d requests changed, and MayChange ruled out %d changes; want some of each", differences, ruledOut)
 	}
 }
 

@@ -18,7 +18,7 @@ const maxCombined = 500
 // because a deny rule only affects a user whom another policy allows.
 func (c *comparison) invented(route string, routes []string) []*person {
 	var providers []string
-	var named []identity.Identity
+	named := policy.NamedInChange(routes, c.before.config.Policy, c.after.config.Policy)
 	interacting, denies := map[string]bool{}, false
 	for _, a := range c.both() {
 		for _, name := range routes {
@@ -28,7 +28,6 @@ func (c *comparison) invented(route string, routes []string) []*person {
 			}
 
 			providers = append(providers, r.IdentityProviders...)
-			named = append(named, a.config.Policy.Named(name)...)
 			for _, group := range a.config.Policy.Interacting(name) {
 				interacting[group] = true
 			}
