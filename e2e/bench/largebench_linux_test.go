@@ -59,7 +59,7 @@ type largeBench struct {
 // provisioning-key and ca: 600 bytes. Met at both sizes. A CA rotation has a fixed cost, so it misses the
 // budget in meshes of fewer than about 30 nodes.
 //
-// mass-join: 1,500 bytes. Met at 500 nodes, and missed at 2,000.
+// mass-join: 1,500 bytes. Met at 300 nodes, and not measured at 2,000.
 //
 // busy-revocation: twice as long as in the idle mesh. Met at 500 nodes, and missed at 2,000.
 //

@@ -15,8 +15,9 @@ import (
 // behindGateway is how many nodes join from one address.
 const behindGateway = 80
 
-// TestMassJoins implements `make bench-joins`; see docs/performance.md. It runs the same joins on a mesh of the
-// release in IAPMESH_OLD, if that is set, and then on a mesh of this build.
+// TestMassJoins implements `make bench-joins`; see docs/performance.md. It runs the same joins on a mesh of
+// the release in IAPMESH_OLD, if that is set, and then on a mesh of this build. The budget for the ratio of
+// CPU times applies to release 0.8 and 2,000 nodes.
 func TestMassJoins(t *testing.T) {
 	if os.Getenv("IAPMESH_NODES") == "" {
 		t.Skip("make bench-joins runs this test")
