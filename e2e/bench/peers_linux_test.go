@@ -41,10 +41,11 @@ import (
 // scheduler work and cache misses to other code.
 //
 // Targets for CPU time: 0.8 × release 0.7 for an https:// application, 0.7 × HAProxy for a download over
-// HTTP/1.1 and 1.1 × over HTTP/2, and no more than release 0.7 for the other loads.
+// HTTP/1.1 and 1.1 × over HTTP/2, 0.6 × release 0.8 for an upload through a tunnel and 0.8 × for a download,
+// and no more than release 0.8 for the other loads.
 //
-// Budgets: 24 KB per idle HTTP/1.1 connection, and 40 KB per WebSocket. The budget for idle connections is
-// missed, and some runs miss the budget for WebSockets.
+// Budgets for memory: 24 KB per idle HTTP/1.1 connection, which is missed, 40 KB per WebSocket, and 0.75 ×
+// release 0.8 per idle event stream.
 func TestPeers(t *testing.T) {
 	if os.Getenv("IAPMESH_PEERS") == "" {
 		t.Skip("make bench-peers runs this test")
@@ -105,6 +106,15 @@ func TestPeers(t *testing.T) {
 			printCounts(table, l.name, all)
 		})
 	}
+
+	for _, direction := range []string{"upload", "download"} {
+		name := direction + "-tunnel"
+		t.Run(name, func(t *testing.T) {
+			all := startTunnels(t, peers, direction == "upload")
+			takeTurns(t, all, turns, length)
+			printFigures(t, table, name, all)
+		})
+	}
 }
 
 // printFigures prints a row for each peer, and fails if the two copies of the node differ too much.
@@ -160,11 +170,15 @@ type peer struct {
 	host      string // with the port, as in a URL
 	cookie    string
 	roots     *x509.CertPool
+
+	mesh    *harness.DevMesh // a node's mesh
+	program string           // a node's binary
+	helpers []int            // other processes that count as part of the peer
 }
 
 func named(name string) func(*peer) bool { return func(p *peer) bool { return p.name == name } }
 
-// sum adds up a figure over the peer's process and its children, such as nginx's workers.
+// sum adds up a figure over the peer's process, its helpers and its children, such as nginx's workers.
 func (p *peer) sum(t *testing.T, figure func(testing.TB, int) float64) float64 {
 	t.Helper()
 	children, err := os.ReadFile(fmt.Sprintf("/proc/%d/task/%[1]d/children", p.pid))
@@ -173,6 +187,9 @@ func (p *peer) sum(t *testing.T, figure func(testing.TB, int) float64) float64 {
 	}
 
 	total := figure(t, p.pid)
+	for _, pid := range p.helpers {
+		total += figure(t, pid)
+	}
 	for _, child := range strings.Fields(string(children)) {
 		pid, err := strconv.Atoi(child)
 		if err != nil {
@@ -215,9 +232,8 @@ func (p *peer) dialFor(t testing.TB, protocol string) (peerConn, error) {
 	return peerConn{c, p}, err
 }
 
-func (c peerConn) asks(path string, want int, headers string) error {
-	_, err := fmt.Fprintf(c, "GET %s HTTP/1.1\r\nHost: %s\r\nCookie: %s\r\n%s\r\n", path, c.p.host, c.p.cookie,
-		headers)
+func (c peerConn) asks(path string) error {
+	_, err := fmt.Fprintf(c, "GET %s HTTP/1.1\r\nHost: %s\r\nCookie: %s\r\n\r\n", path, c.p.host, c.p.cookie)
 	if err != nil {
 		return err
 	}
@@ -227,13 +243,10 @@ func (c peerConn) asks(path string, want int, headers string) error {
 		return err
 	}
 	defer r.Body.Close()
-	if r.StatusCode != want {
-		return fmt.Errorf("GET %s: status %d, want %d", path, r.StatusCode, want)
+	if err := statusError(r); err != nil {
+		return err
 	}
 
-	if want == http.StatusSwitchingProtocols {
-		return nil
-	}
 	_, err = io.Copy(io.Discard, r.Body)
 	return err
 }

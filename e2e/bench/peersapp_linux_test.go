@@ -14,7 +14,12 @@ import (
 // largeBody is the size of a download or an upload.
 const largeBody = 8 << 20
 
-var benchBody = strings.Repeat("x", largeBody)
+const eventsPath = "/bench/events"
+
+var (
+	benchBody  = strings.Repeat("x", largeBody)
+	benchEvent = "data: " + benchBody[:20_000] + "\n\n"
+)
 
 // application is the upstream to which the peers forward requests. Paths below /bench/tls go to its TLS
 // port, and all others to its plain port. Both ports speak only HTTP/1.1.
@@ -34,8 +39,18 @@ func startApplication(t *testing.T) application {
 		ca: string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: secure.Certificate().Raw}))}
 }
 
-// benchApplication answers a path that ends in N with N bytes, and accepts WebSockets.
+// benchApplication answers a path that ends in N with N bytes, and accepts WebSockets. An event stream gets one
+// event, and then stays silent.
 func benchApplication(w http.ResponseWriter, r *http.Request) {
+	if r.URL.Path == eventsPath {
+		w.Header().Set("Content-Type", "text/event-stream")
+		w.Header().Set("X-Accel-Buffering", "no")
+		_, _ = io.WriteString(w, benchEvent)
+		_ = http.NewResponseController(w).Flush()
+		<-r.Context().Done()
+		return
+	}
+
 	if r.Header.Get("Upgrade") == "" {
 		size := path.Base(r.URL.Path)
 		n, err := strconv.Atoi(size)

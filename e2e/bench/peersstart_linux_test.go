@@ -68,6 +68,7 @@ func startPeers(t *testing.T, list string, app application) []*peer {
 		}
 		m = harness.StartMeshOf(t, program)
 		peers[i] = nodeAsPeer(m, app, durable)
+		peers[i].program = program
 	}
 	if m == nil {
 		t.Fatal("PEERS must include an iapmesh node, because the other proxies use its certificate")
@@ -127,7 +128,7 @@ func nodeAsPeer(m *harness.DevMesh, app application, durable string) *peer {
 	for _, c := range ana.API.Jar.Cookies(page) {
 		cookies = append(cookies, c.Name+"="+c.Value)
 	}
-	return &peer{node: true, pid: in.PID, address: in.Proxy, ops: in.Ops, host: page.Host, roots: m.Roots,
+	return &peer{node: true, mesh: m, pid: in.PID, address: in.Proxy, ops: in.Ops, host: page.Host, roots: m.Roots,
 		cookie: strings.Join(cookies, "; ")}
 }
 
@@ -164,8 +165,8 @@ func startHAProxy(m *harness.DevMesh, app application) *peer {
 defaults
   mode http
   timeout connect 5s
-  timeout client 300s
-  timeout server 300s
+  timeout client 1h
+  timeout server 1h
   http-reuse always
 frontend f
   bind ADDRESS ssl crt DIR/tls.pem alpn h2,http/1.1
@@ -199,7 +200,8 @@ http {
   scgi_temp_path DIR/scgi;
   proxy_max_temp_file_size 0;
   keepalive_requests 1000000000;
-  keepalive_timeout 300s;
+  keepalive_timeout 1h;
+  proxy_read_timeout 1h;
   upstream application { server `+app.plain+`; keepalive 512; keepalive_requests 1000000000; }
   upstream secure { server `+app.tls+`; keepalive 512; keepalive_requests 1000000000; }
   client_max_body_size 0;

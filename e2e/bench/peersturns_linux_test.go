@@ -220,7 +220,7 @@ func (p *peer) connects(t *testing.T) peerLoad {
 				for start := time.Now(); start.Before(end); start = time.Now() {
 					c, err := p.dial(t)
 					if err == nil {
-						err = c.asks("/bench/64", http.StatusOK, "")
+						err = c.asks("/bench/64")
 						c.Close()
 					}
 					if err != nil {
