@@ -13,6 +13,7 @@ import (
 	"net/http/httptrace"
 	"net/textproto"
 	"os"
+	"sync"
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/system"
@@ -26,8 +27,9 @@ type conn struct {
 	socket *socket
 	stream net.Conn // the socket, or a *tls.Conn on top of it
 	r      *bufio.Reader
-	w      *bufio.Writer
 	since  time.Time // when the connection became idle; zero if it is new
+	// writers lends a *bufio.Writer for each request, so that an idle connection or stream holds none.
+	writers *sync.Pool
 	// announced is how long the connection may stay idle according to the last response, or zero.
 	announced time.Duration
 
@@ -46,9 +48,9 @@ var (
 	errNotIdle = errors.New("it has closed an idle connection, or has sent something on it")
 )
 
-func newConn(s *socket, stream net.Conn) *conn {
-	c := &conn{socket: s, stream: stream}
-	c.r, c.w = bufio.NewReader(c), bufio.NewWriter(stream)
+func newConn(s *socket, stream net.Conn, writers *sync.Pool) *conn {
+	c := &conn{socket: s, stream: stream, writers: writers}
+	c.r = bufio.NewReader(c)
 	c.onReadable = c.sendOnce
 	return c
 }
@@ -177,12 +179,20 @@ func (c *conn) sendOnce(fd uintptr) (done bool) {
 }
 
 func (c *conn) write(r *http.Request) error {
-	if head := appendHead(c.w.AvailableBuffer(), r); head != nil {
+	w, ok := c.writers.Get().(*bufio.Writer)
+	if !ok {
+		w = bufio.NewWriter(nil)
+	}
+	w.Reset(c.stream)
+	defer c.writers.Put(w)
+	defer w.Reset(nil)
+
+	if head := appendHead(w.AvailableBuffer(), r); head != nil {
 		_, err := c.stream.Write(head)
 		return err
 	}
-	if err := r.Write(c.w); err != nil {
+	if err := r.Write(w); err != nil {
 		return err
 	}
-	return c.w.Flush()
+	return w.Flush()
 }
