@@ -41,6 +41,10 @@ func TestConsoleFormsCanBeCompletedByKeyboard(t *testing.T) {
 	b.clicks("Preview the change")
 	b.reads("Route/s (create)")
 
+	b.visits(west.Console + "/access/new?type=ssh")
+	fills("#name", "s", "", "s.localhost", "ssh://127.0.0.1:1", "", "nonsense", "deploy", "", "dev/finance")
+	b.becomes("the field's error has no YAML name", `(error => error && !/host_key/i.test(error.innerText))(document.querySelector("#host_key-error"))`)
+
 	b.visits(west.Console + "/access/new?type=database")
 	fills("#name", "d", "", "d.localhost", "mysql://127.0.0.1:1", "", "", "", "reader", "db", "", "dev/finance")
 	b.does("open the YAML", chromedp.Focus("summary"), chromedp.KeyEvent(kb.Enter))

@@ -34,6 +34,10 @@ func TestConsoleOverviewStaysTruthful(t *testing.T) {
 	m.In("ap-south").Kill()
 	b.becomes("the focused grid shows the dead region",
 		`(grid => (grid?.focus(), grid?.innerText.includes("no data")))(document.querySelector(".grid"))`)
+	b.becomes("the dead region's links are not called unused",
+		`(row => row && row.innerText.includes("ap-south") && !row.innerText.includes("not used"))(document.querySelector(".grid tbody tr"))`)
+	b.becomes("only the dead region is red",
+		`[...document.querySelectorAll(".regions h2")].filter(h => h.querySelector(".bad")).map(h => h.innerText.split(/\s/)[0]) == "ap-south"`)
 	b.wholeShot("focused-grid")
 
 	west.Kill()
