@@ -154,7 +154,7 @@ func (r *relayProbe) Read(b []byte) (int, error) {
 			r.lastBuffer = len(b)
 			return 0, io.EOF
 		}
-		time.Sleep(r.pause)
+		<-time.After(r.pause) // virtual time
 		r.left, r.records = r.records[0], r.records[1:]
 	}
 
