@@ -34,7 +34,7 @@ func (c *Closing) String() string {
 func (c *Closing) isTotal() bool { return len(c.Strangers) == 0 && !c.SparesPublic }
 
 // Close adds a closing to a route. It must be called before the set is shared, or used for anything other
-// than an [Exposure].
+// than an [Exposure]. After [Set.WithRoutes], it may be called only for the changed routes.
 func (s *Set) Close(route string, c Closing) {
 	rt := s.routes[route]
 	if rt.closings == nil {

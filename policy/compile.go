@@ -41,6 +41,13 @@ type Set struct {
 	listed    sync.Map  // *rule → Policy; a global rule is listed for every route
 
 	deviceAuthorities []string // sorted
+
+	// These fields are for [Set.WithRoutes].
+	common   Source                      // the source, without its routes
+	texts    []*rule                     // the rules of the Cedar texts, in the order of the source
+	wide     map[types.EntityUID]*bucket // the buckets of the zones, and the global bucket
+	mentions map[mention]int             // the number of rules that have each mention
+	compiled []string                    // the routes that were compiled for this set; the others are shared
 }
 
 // Digest returns the content hash of the source. It does not depend on the order of the resources or on the
@@ -54,32 +61,10 @@ func Compile(src Source) (set *Set, err error) { return compileAfter(nil, src) }
 
 // compileAfter compiles src, reusing the unchanged rules of an earlier set, which may be nil.
 func compileAfter(earlier *Set, src Source) (set *Set, err error) {
-	defer func() { // last resort for engine bugs; checkCaps prevents stack overflows
-		if p := recover(); p != nil {
-			set, err = nil, fault.New(fault.Invalid, "compile policies: %v", p)
-		}
-	}()
+	defer recoverCompilation(&err)
 
-	c := compiler{
-		src: src,
-		set: &Set{
-			routes: make(map[string]*route, len(src.Routes)), byID: map[string]*rule{},
-			zones: map[string]types.Entity{}, groups: map[string]bool{}, paths: map[string]bool{},
-			services: map[string]identity.Identity{}, reach: src.Reach,
-			scratch:           sync.Pool{New: func() any { return newScratch() }},
-			deviceAuthorities: sorted(src.DeviceAuthorities),
-		},
-		schedules: map[string]*schedule{},
-		places:    map[string]string{},
-		scopes:    make(map[types.EntityUID]*bucket, len(src.Routes)),
-		shapes:    map[string]bool{},
-	}
-
-	c.names()
-	if slices.ContainsFunc(c.problems, isMistake) {
-		return nil, c.err() // further errors would only repeat these problems
-	}
-	if err := c.engine(); err != nil {
+	c := newCompiler(src)
+	if err := c.prepare(); err != nil {
 		return nil, err
 	}
 
@@ -100,18 +85,55 @@ func compileAfter(earlier *Set, src Source) (set *Set, err error) {
 	for _, p := range src.Policies {
 		c.text(p)
 	}
+	return c.finish()
+}
+
+// recoverCompilation is the last resort for engine bugs. checkCaps prevents stack overflows.
+func recoverCompilation(err *error) {
+	if p := recover(); p != nil {
+		*err = fault.New(fault.Invalid, "compile policies: %v", p)
+	}
+}
+
+func newCompiler(src Source) *compiler {
+	common := src
+	common.Routes, common.Reach = nil, nil
+
+	return &compiler{
+		src: src,
+		set: &Set{
+			routes: make(map[string]*route, len(src.Routes)), byID: map[string]*rule{},
+			zones: map[string]types.Entity{}, groups: map[string]bool{}, paths: map[string]bool{},
+			services: map[string]identity.Identity{}, reach: src.Reach,
+			scratch:           sync.Pool{New: func() any { return newScratch() }},
+			deviceAuthorities: sorted(src.DeviceAuthorities),
+			common:            common, wide: map[types.EntityUID]*bucket{}, mentions: map[mention]int{},
+		},
+		schedules: map[string]*schedule{},
+		places:    map[string]string{},
+		scopes:    make(map[types.EntityUID]*bucket, len(src.Routes)),
+		shapes:    map[string]bool{},
+	}
+}
+
+// prepare creates the entities and the engine, which are needed to compile rules.
+func (c *compiler) prepare() error {
+	c.names()
+	if slices.ContainsFunc(c.problems, isMistake) {
+		return c.err() // further errors would only repeat these problems
+	}
+	return c.engine()
+}
+
+// finish returns the set after all rules are compiled, or the problems.
+func (c *compiler) finish() (_ *Set, err error) {
 	if len(c.problems) > 0 {
 		return nil, c.err()
 	}
 
 	c.index()
-	for _, group := range src.Groups {
-		c.set.groups[group] = true
-	}
-	c.set.named, c.set.index = nameGroups(c.set.groups), newGroupIndex(c.set.groups, src.AnyCase)
-	c.set.findRestrictingGroups()
-
-	if c.set.digest, err = digest(src); err != nil {
+	c.collectNames()
+	if c.set.digest, err = c.digest(); err != nil {
 		return nil, err
 	}
 	return c.set, nil
@@ -228,7 +250,7 @@ func (c *compiler) route(r *Route, earlier *Set) {
 	} else if own.bucket != nil {
 		c.scopes[scope] = own.bucket
 		for _, kept := range own.bucket.rules {
-			c.registerRule(kept)
+			c.set.register(kept)
 		}
 	}
 	c.set.routes[r.Name].own = own
@@ -311,6 +333,7 @@ func (c *compiler) text(in CedarPolicy) {
 				c.checkAuthorities(label, r)
 			}
 			c.addRule(r)
+			c.set.texts = append(c.set.texts, r)
 		}
 	}
 }
@@ -341,20 +364,9 @@ func (c *compiler) check(id, place string, tree *ast.Policy, shape string) error
 	return errors.Join(problems...)
 }
 
-// registerRule adds a rule to the set, along with the groups and paths that it names.
-func (c *compiler) registerRule(r *rule) {
-	c.set.byID[string(r.id)] = r
-	for _, group := range r.groups {
-		c.set.groups[group] = true
-	}
-	for path, nonCanonical := range r.paths {
-		c.set.paths[path] = c.set.paths[path] || nonCanonical
-	}
-}
-
 // addRule registers a rule and adds it to the bucket for its resource scope.
 func (c *compiler) addRule(r *rule) {
-	c.registerRule(r)
+	c.set.register(r)
 	scope := scopeEntity(r.tree.Resource)
 	c.scopes[scope] = c.scopes[scope].with(r)
 }
@@ -370,10 +382,13 @@ func (c *compiler) validate(p *ast.Policy) (err error) {
 	return c.validator.Policy("", p)
 }
 
-// index gives each route its own bucket, the buckets of its zones, and the global bucket.
+// index gives each compiled route its own bucket, the buckets of its zones, and the global bucket.
 func (c *compiler) index() {
-	for _, b := range c.scopes {
+	for scope, b := range c.scopes {
 		b.seal()
+		if scope.Type != typeRoute {
+			c.set.wide[scope] = b
+		}
 	}
 
 	type part struct {
@@ -393,7 +408,8 @@ func (c *compiler) index() {
 		r.addBucket(b)
 	}
 
-	for _, r := range c.set.routes {
+	for _, name := range c.set.compiled {
+		r := c.set.routes[name]
 		take(r, r.entity.UID)
 		for zone := range r.entity.Parents.All() {
 			take(r, zone)

@@ -142,6 +142,7 @@ func (c *compiler) routeEntities() {
 
 		c.set.routes[r.Name] = &route{entity: e, exact: r.ExactPaths, operations: r.Operations,
 			endpoints: endpointsOf(r.Endpoint, r.ConventionalEndpoints)}
+		c.set.compiled = append(c.set.compiled, r.Name)
 	}
 }
 

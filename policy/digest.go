@@ -9,10 +9,9 @@ import (
 	"slices"
 )
 
-// digestDocument is the input to the digest: the source's content in canonical order, without file locations.
+// digestDocument is the source's content in canonical order, without routes and file locations.
 type digestDocument struct {
 	Version   int              `json:"version"`
-	Routes    []digestRoute    `json:"routes"`
 	Zones     []digestZone     `json:"zones"`
 	Policies  []digestPolicy   `json:"policies"`
 	Schedules []digestSchedule `json:"schedules"`
@@ -57,16 +56,32 @@ type digestService struct {
 	Groups []string
 }
 
-// digest returns the hash of a valid source. encoding/json sorts map keys and escapes strings unambiguously,
-// so equal hashes imply equal content.
-func digest(src Source) ([32]byte, error) {
+// digest returns the hash of a valid source. Each route is hashed separately, so that a shared route is not
+// hashed again.
+func (c *compiler) digest() (sum [32]byte, err error) {
+	for _, r := range c.src.Routes {
+		c.set.routes[r.Name].digest, err = hashJSON(digestRoute{r.Name, r.Zone, r.Sensitivity, sorted(r.Regions),
+			nonNil(r.Tags), list(r.Allow), list(r.Deny), r.ExactPaths, r.Operations, r.Endpoint,
+			r.ConventionalEndpoints})
+		if err != nil {
+			return sum, err
+		}
+	}
+	if sum, err = hashJSON(digestDocumentOf(c.src)); err != nil {
+		return sum, err
+	}
+
+	h := sha256.New()
+	h.Write(sum[:])
+	for _, name := range c.linter.names[typeRoute] { // sorted
+		h.Write(c.set.routes[name].digest[:])
+	}
+	return [32]byte(h.Sum(nil)), nil
+}
+
+func digestDocumentOf(src Source) digestDocument {
 	d := digestDocument{Version: 1, Regions: sorted(src.Regions), AnyCase: sorted(src.AnyCase),
 		Groups: sorted(src.Groups)}
-	d.Routes = slices.Grow(d.Routes, len(src.Routes))
-	for _, r := range src.Routes {
-		d.Routes = append(d.Routes, digestRoute{r.Name, r.Zone, r.Sensitivity, sorted(r.Regions), nonNil(r.Tags),
-			list(r.Allow), list(r.Deny), r.ExactPaths, r.Operations, r.Endpoint, r.ConventionalEndpoints})
-	}
 	for _, z := range src.Zones {
 		d.Zones = append(d.Zones, digestZone{z.Name, sorted(z.Parents), list(z.Allow), list(z.Deny)})
 	}
@@ -81,12 +96,16 @@ func digest(src Source) ([32]byte, error) {
 	}
 
 	slices.SortFunc(d.Services, func(a, b digestService) int { return cmp.Compare(a.Name, b.Name) })
-	slices.SortFunc(d.Routes, func(a, b digestRoute) int { return cmp.Compare(a.Name, b.Name) })
 	slices.SortFunc(d.Zones, func(a, b digestZone) int { return cmp.Compare(a.Name, b.Name) })
 	slices.SortFunc(d.Policies, func(a, b digestPolicy) int { return cmp.Compare(a.Name, b.Name) })
 	slices.SortFunc(d.Schedules, func(a, b digestSchedule) int { return cmp.Compare(a.Name, b.Name) })
+	return d
+}
 
-	b, err := json.Marshal(d)
+// hashJSON hashes a value. encoding/json sorts map keys and escapes strings unambiguously, so equal hashes
+// imply equal content.
+func hashJSON(value any) ([32]byte, error) {
+	b, err := json.Marshal(value)
 	if err != nil {
 		return [32]byte{}, fmt.Errorf("hash policies: %w", err)
 	}

@@ -333,6 +333,7 @@ type route struct {
 	lists  [actionCount][][]*rule
 	groups []map[string]bool // groups that the policies name, per bucket
 	own    *ownRules
+	digest [32]byte // of the route's source
 	// buckets holds the buckets that the policies come from. indexed is set if any of them has a whoIndex.
 	buckets []*bucket
 	indexed bool

@@ -38,18 +38,8 @@ func nameGroups(groups map[string]bool) map[string]namedGroups {
 	return out
 }
 
-// findRestrictingGroups records in s.named which groups can restrict access. It must be called after all
-// rules are compiled.
-func (s *Set) findRestrictingGroups() {
-	restricting := map[string]bool{}
-	for _, r := range s.byID {
-		if r.restricts() {
-			for _, group := range r.groups {
-				restricting[group] = true
-			}
-		}
-	}
-
+// noteRestrictingGroups records in s.named which groups can restrict access.
+func (s *Set) noteRestrictingGroups(restricting map[string]bool) {
 	byProvider := nameGroups(restricting)
 	for provider, g := range s.named {
 		g.restricting = byProvider[provider].names

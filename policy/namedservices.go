@@ -19,7 +19,7 @@ func (s *Set) RequireNaming(services []string, reason string) {
 
 	unnamed := identity.Service(anySubject, nil)
 	callers := map[string]func(*Request) bool{} // by permit, because many routes can share one
-	for route := range s.routes {
+	for _, route := range s.compiled {
 		public := s.Exposure(route)
 		for _, id := range s.CallerExposure(route, unnamed, public).Permits() {
 			if callers[id] == nil {

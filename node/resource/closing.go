@@ -6,11 +6,12 @@ import (
 	"strings"
 )
 
-// closeHazards closes the stored rules that admit the wrong callers, and records their hazards. It is the
-// last step of Compile, so that proxies, previews and policy tests all make the same decisions.
-func (c *Configuration) closeHazards() {
+// closeHazards closes the routes' stored rules that admit the wrong callers, and records their hazards. It is
+// the last step of Compile, so that proxies, previews and policy tests all make the same decisions. The
+// result for a route must not depend on other routes: see shareRoutes.
+func (c *Configuration) closeHazards(routes []*Route) {
 	open := c.openProviders()
-	for _, r := range c.Routes {
+	for _, r := range routes {
 		// The order matters: a rule that is closed to anonymous callers may still admit strangers. Closing it
 		// then causes the second hazard, which must not stop the change that closes it.
 		anonymous := c.closeToAnonymous(r)

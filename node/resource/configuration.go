@@ -7,6 +7,7 @@ import (
 	"maps"
 	"slices"
 	"strings"
+	"sync"
 
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/fault"
@@ -27,6 +28,7 @@ type Configuration struct {
 	fleets    map[string]*fleet  // routes that list their servers, by name
 	docs      map[Ref]Document   // docs and regions are the inputs to Compile
 	regions   []string
+	known     []string // regions, and the regions that the resources name
 	slipCache *slipCache
 	closed    []Hazard // see closeHazards
 
@@ -56,34 +58,6 @@ func Compile(docs []Document, regions []string) (*Configuration, error) {
 	return compileAfter(nil, docs, regions)
 }
 
-// Recompile returns the same result as Compile, but is faster because it reuses the rules of unchanged routes
-// from c, which may be nil. If nothing has changed, it returns c.
-func (c *Configuration) Recompile(docs []Document, regions []string) (*Configuration, error) {
-	if c == nil {
-		return Compile(docs, regions)
-	}
-	if c.isOf(docs, regions) {
-		return c, nil
-	}
-	return compileAfter(c.Policy, docs, regions)
-}
-
-func (c *Configuration) isOf(docs []Document, regions []string) bool {
-	if c.Policy == nil || len(docs) != len(c.docs) || !slices.Equal(regions, c.regions) {
-		return false
-	}
-	seen := make(map[Ref]bool, len(docs))
-	for _, d := range docs {
-		existing, ok := c.docs[d.Ref()]
-		if !ok || existing.Hash != d.Hash || existing.Source != d.Source ||
-			existing.ConventionalEndpoints != d.ConventionalEndpoints {
-			return false
-		}
-		seen[d.Ref()] = true
-	}
-	return len(seen) == len(docs)
-}
-
 // Document returns the source document of a resource, or the zero Document if c has no such resource.
 func (c *Configuration) Document(ref Ref) Document { return c.docs[ref] }
 
@@ -92,21 +66,23 @@ func (c *Configuration) Documents() []Document {
 	return slices.SortedFunc(maps.Values(c.docs), func(a, b Document) int { return a.Ref().Compare(b.Ref()) })
 }
 
-func compileAfter(earlier *policy.Set, docs []Document, regions []string) (*Configuration, error) {
+// compileAfter compiles docs. It shares the compiled form of unchanged routes with earlier, which may be nil.
+func compileAfter(earlier *Configuration, docs []Document, regions []string) (*Configuration, error) {
 	c := &Configuration{Providers: map[string]*IdentityProvider{}, Services: map[string]*Service{},
-		table: map[string][]place{}, docs: make(map[Ref]Document, len(docs)), regions: slices.Clone(regions),
+		table: make(map[string][]place, len(docs)), docs: make(map[Ref]Document, len(docs)),
+		Routes: make([]*Route, 0, len(docs)), regions: slices.Clone(regions),
 		TemporaryGroups: map[string]*TemporaryGroup{}, slipCache: &slipCache{}, fleets: map[string]*fleet{},
 		DeviceAuthorities: map[string]*DeviceAuthority{}, DelegatedZones: map[string]*ZoneEditors{}}
-	hashes := make(map[Ref][32]byte, len(docs))
 	src := policy.Source{Reach: c.reach}
 	var errs []error
 
 	for _, d := range docs {
-		if _, duplicate := hashes[d.Ref()]; duplicate {
-			errs = append(errs, fault.New(fault.Invalid, "duplicate %s", d.Ref()))
+		ref := d.Ref()
+		if _, duplicate := c.docs[ref]; duplicate {
+			errs = append(errs, fault.New(fault.Invalid, "duplicate %s", ref))
 			continue
 		}
-		hashes[d.Ref()], c.docs[d.Ref()] = d.Hash, d
+		c.docs[ref] = d
 		switch s := d.Spec.(type) {
 		case *Settings:
 			settings := s.withDefaults()
@@ -137,7 +113,7 @@ func compileAfter(earlier *policy.Set, docs []Document, regions []string) (*Conf
 		}
 	}
 
-	c.Digest = Digest(hashes)
+	c.Digest = digestOf(docs)
 	slices.SortFunc(c.Routes, func(a, b *Route) int { return strings.Compare(a.Name, b.Name) })
 	c.index()
 
@@ -151,29 +127,38 @@ func compileAfter(earlier *policy.Set, docs []Document, regions []string) (*Conf
 	errs = append(errs, c.noteDevices()...)
 	errs = append(errs, checkDelegatedZones(c)...)
 
-	src.Regions, src.AnyCase = knownRegions(c, regions), c.AnyCase()
-	src.Routes = make([]policy.Route, 0, len(c.Routes))
-	for _, r := range c.Routes {
+	c.known = knownRegions(c, regions)
+	if len(errs) == 0 && c.shareRoutes(earlier) {
+		return c, nil
+	}
+
+	var rules *policy.Set
+	if earlier != nil {
+		rules = earlier.Policy
+	}
+	src.Regions, src.AnyCase, src.Routes = c.known, c.AnyCase(), policyRoutes(c.Routes)
+	set, err := rules.Recompile(src)
+	if err := errors.Join(append(errs, err)...); err != nil {
+		return nil, fault.Wrap(fault.Invalid, err)
+	}
+
+	c.Policy = set
+	c.closeHazards(c.Routes)
+	return c, nil
+}
+
+func policyRoutes(routes []*Route) []policy.Route {
+	out := make([]policy.Route, 0, len(routes))
+	for _, r := range routes {
 		endpoint, conventional := r.mcpEndpoint()
-		src.Routes = append(src.Routes, policy.Route{
+		out = append(out, policy.Route{
 			Name: r.Name, Zone: r.Zone, Sensitivity: r.Sensitivity, Regions: upstreamRegions(r), Tags: r.Tags,
 			ExactPaths: r.ExactPaths, Operations: r.Operations(),
 			Endpoint: endpoint, ConventionalEndpoints: conventional,
 			FleetHosts: r.fleetHosts(), Allow: r.Allow, Deny: r.Deny, File: r.file, Line: r.line,
 		})
 	}
-
-	set, err := earlier.Recompile(src)
-	if err != nil {
-		errs = append(errs, err)
-	}
-	if err := errors.Join(errs...); err != nil {
-		return nil, fault.Wrap(fault.Invalid, err)
-	}
-
-	c.Policy = set
-	c.closeHazards()
-	return c, nil
+	return out
 }
 
 // Check returns the problems that the document has regardless of the rest of the configuration.
@@ -185,9 +170,9 @@ func (d Document) Check() error {
 
 func (c *Configuration) checkRoutes() []error {
 	var errs []error
-	owner := make(map[string]string, len(c.Routes))    // host + path → route
-	byFolded := make(map[string]*Route, len(c.Routes)) // like owner, but with the path normalized by policy.Fold
-	claimed := map[string]*Route{}                     // lowercase name in claim_headers → its route
+	owner := map[string]string{}    // host + path → route
+	byFolded := map[string]*Route{} // like owner, but with the path normalized by policy.Fold
+	claimed := map[string]*Route{}  // lowercase name in claim_headers → its route
 	// framed maps a host to one of its routes, if all of the host's routes have the same frame_origins.
 	framed := map[string]*Route{}
 	for _, r := range c.Routes {
@@ -195,10 +180,14 @@ func (c *Configuration) checkRoutes() []error {
 			claimed[strings.ToLower(h)] = r
 		}
 	}
-	asserted := AssertionHeaders(c)
+	asserted := sync.OnceValue(func() map[*Route]HeaderSet { return AssertionHeaders(c) })
 
 	for _, r := range c.Routes {
 		for _, h := range r.Hosts {
+			if c.hasOneRoute(h) && !c.Settings.ForSignIn(h) {
+				continue
+			}
+
 			at := h + r.prefix()
 			if port := r.TCPPort(); port != "" {
 				at = h + ":" + port
@@ -232,7 +221,7 @@ func (c *Configuration) checkRoutes() []error {
 		}
 		for _, h := range r.requestHeaders() {
 			name := strings.ToLower(h)
-			if other := cmp.Or(claimed[name], asserted[r].ListedBy(name)); other != nil {
+			if other := cmp.Or(claimed[name], asserted()[r].ListedBy(name)); other != nil {
 				errs = append(errs, r.Ref().errorf(fault.Invalid, "header %s cannot be set: Route/%s uses it to pass "+
 					"the user's identity, and both routes may point to the same application", h, other.Name))
 			}
@@ -260,6 +249,16 @@ func (c *Configuration) checkRoutes() []error {
 	return errs
 }
 
+// hasOneRoute reports whether a host is listed exactly once, and no wildcard matches it.
+func (c *Configuration) hasOneRoute(host string) bool {
+	matched := 0
+	c.match(host, func(place) bool {
+		matched++
+		return matched > 1
+	})
+	return matched == 1 && !strings.HasPrefix(host, "*")
+}
+
 // frameConflict returns a route on host whose frame_origins differ from r's, or nil if there is none. It
 // records hosts without a conflict in framed, to avoid comparing all pairs of a host's routes.
 func (c *Configuration) frameConflict(r *Route, host string, framed map[string]*Route) *Route {
@@ -281,7 +280,11 @@ func knownRegions(c *Configuration, regions []string) []string {
 		known = append(known, c.Settings.Regions...)
 	}
 	for _, r := range c.Routes {
-		known = append(known, upstreamRegions(r)...)
+		for _, u := range r.Upstreams {
+			if u.Region != "" && !slices.Contains(known, u.Region) {
+				known = append(known, u.Region)
+			}
+		}
 	}
 	slices.Sort(known)
 	return slices.Compact(known)
@@ -301,6 +304,9 @@ func upstreamRegions(r *Route) []string {
 func (r *Route) prefix() string {
 	if port := r.TCPPort(); port != "" {
 		return TunnelPrefix + port
+	}
+	if r.Path == "" { // avoids an allocation for most routes
+		return "/"
 	}
 	return "/" + strings.Trim(r.Path, "/")
 }

@@ -170,8 +170,9 @@ func (c *Configuration) noteDevices() (errs []error) {
 		}
 	}
 
+	host := c.Settings.DeviceHost()
 	for _, r := range c.Routes {
-		if host := c.Settings.DeviceHost(); slices.Contains(r.Hosts, host) && !c.Settings.ForSignIn(host) {
+		if slices.Contains(r.Hosts, host) && !c.Settings.ForSignIn(host) {
 			errs = append(errs, r.Ref().errorf(fault.Invalid,
 				"host %s is reserved for device_url and cannot be used by a route", host))
 		}

@@ -261,14 +261,35 @@ func (d *Duration) UnmarshalText(b []byte) error {
 
 // Digest returns a manifest's content hash, computed over the sorted references and hashes of its resources.
 func Digest(hashes map[Ref][32]byte) [32]byte {
-	refs := slices.SortedFunc(maps.Keys(hashes), Ref.Compare)
+	entries := make([]digestEntry, 0, len(hashes))
+	for ref, hash := range hashes {
+		entries = append(entries, digestEntry{ref, hash})
+	}
+	return digestEntries(entries)
+}
+
+// digestOf is like Digest, but much faster if the documents are already sorted, as in a manifest.
+func digestOf(docs []Document) [32]byte {
+	entries := make([]digestEntry, len(docs))
+	for i, d := range docs {
+		entries[i] = digestEntry{d.Ref(), d.Hash}
+	}
+	return digestEntries(entries)
+}
+
+type digestEntry struct {
+	Ref
+	hash [32]byte
+}
+
+func digestEntries(entries []digestEntry) [32]byte {
+	slices.SortFunc(entries, func(a, b digestEntry) int { return a.Compare(b.Ref) })
 	h := sha256.New()
 	h.Write([]byte("iapmesh/manifest/v1\n"))
 	var line []byte // KIND NAME HASH
-	for _, r := range refs {
-		hash := hashes[r]
-		line = append(append(append(append(line[:0], r.Kind...), ' '), r.Name...), ' ')
-		line = append(hex.AppendEncode(line, hash[:]), '\n')
+	for _, e := range entries {
+		line = append(append(append(append(line[:0], e.Kind...), ' '), e.Name...), ' ')
+		line = append(hex.AppendEncode(line, e.hash[:]), '\n')
 		h.Write(line)
 	}
 	return [32]byte(h.Sum(nil))

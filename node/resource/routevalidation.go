@@ -358,6 +358,10 @@ func (r *Route) validateHeaders(p *problems) {
 
 // requestHeaders returns the canonical names of the headers that the route sets or removes in requests.
 func (r *Route) requestHeaders() []string {
+	if len(r.RequestHeaders)+len(r.SecretHeaders) == 0 {
+		return nil
+	}
+
 	all := slices.Concat(slices.Sorted(maps.Keys(r.RequestHeaders)), slices.Sorted(maps.Keys(r.SecretHeaders)))
 	for i, h := range all {
 		all[i] = textproto.CanonicalMIMEHeaderKey(h)

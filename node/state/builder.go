@@ -2,6 +2,7 @@ package state
 
 import (
 	"cmp"
+	"encoding/hex"
 	"fmt"
 	"maps"
 	"slices"
@@ -96,7 +97,7 @@ func (b *builder) apply(c store.Change) *View {
 	return &View{Revision: c.Revision, Keyring: b.snapshot,
 		Config: b.config, Problem: b.problem(), format: b.format, requests: b.requests, nameIDs: b.nameIDs,
 		webhooks: b.webhooks, ConfigRevision: b.manifestAt, unusedWraps: b.unusedWraps, deviceCRLs: b.deviceCRLs,
-		adminSessions: b.adminSessions, cutoffs: b.cutoffs}
+		adminSessions: b.adminSessions, cutoffs: b.cutoffs, Manifest: b.manifest}
 }
 
 // recompile compiles the manifest and makes it the current configuration. On failure it sets configErr, and
@@ -129,17 +130,18 @@ func (b *builder) compile() (*resource.Configuration, error) {
 
 func (b *builder) documents() ([]resource.Document, error) {
 	docs := make([]resource.Document, 0, len(b.manifest.GetEntries()))
+	path := []byte(PrefixBlob) // as from BlobPath, but without an allocation for each entry
 	for _, e := range b.manifest.GetEntries() {
 		if len(e.Hash) != 32 {
 			return nil, fault.New(fault.Internal, "manifest: %s/%s: its hash has %d bytes", e.Kind, e.Name,
 				len(e.Hash))
 		}
 
-		path := BlobPath([32]byte(e.Hash))
-		if err := b.blobErrs[path]; err != nil {
+		path = hex.AppendEncode(path[:len(PrefixBlob)], e.Hash)
+		if err := b.blobErrs[string(path)]; err != nil {
 			return nil, fault.New(fault.Internal, "%w (a newer iapmesh may have written it)", err)
 		}
-		doc, ok := b.blobs[path]
+		doc, ok := b.blobs[string(path)]
 		if !ok {
 			return nil, fault.New(fault.Internal, "manifest: %s/%s: its blob is missing or damaged", e.Kind,
 				e.Name)
