@@ -137,7 +137,7 @@ func (x *exchange) setIngressHeaders(h http.Header) {
 	if !opensWebSocket(x.in) {
 		delete(kept, "Upgrade")
 	}
-	stripIdentity(kept, x.route.own)
+	stripIdentity(kept, x.ownHeaders())
 	session.StripCookies(kept)
 	if x.program != nil {
 		delete(kept, x.program.Header)

@@ -39,12 +39,12 @@ func (h poolHooks) HTTPHealth(route string) *healthcheck.Route {
 
 // planHTTPHealth builds the HTTP health configuration of a route. It carries over the route's health states
 // from the current plan.
-func (p *Proxy) planHTTPHealth(n *plan, rp *routePlan) *healthcheck.Route {
+func (p *Proxy) planHTTPHealth(rp *routePlan) *healthcheck.Route {
 	r := rp.route
 	prefix, _ := target.Prefixes(r)
 	admitsAnyone := func(rule policy.Item) bool { return rule.Anyone && len(rule.Paths) == 0 }
 	h := &healthcheck.Route{Hosts: map[string]bool{}, DefaultHost: checkedHost(r.Hosts), Path: prefix + "/",
-		Forwarder: forwarder{p, n, rp}, States: new(healthcheck.States),
+		Forwarder: forwarder{p, rp}, States: new(healthcheck.States),
 		RequiresSignIn: !slices.ContainsFunc(r.Allow, admitsAnyone),
 		HasHealthCheck: strings.HasPrefix(r.Health, "/") || r.Health == upstream.HealthGRPC}
 	for _, host := range r.Hosts {
@@ -69,8 +69,7 @@ func checkedHost(hosts []string) string {
 // prepareCheck implements upstream.Pool.PrepareCheck. It gives r the Host and headers that a user's request
 // would have. The path of r must already be the application's own path.
 func (p *Proxy) prepareCheck(route string, r *http.Request) error {
-	n := p.planFor(p.cfg.Views.Load())
-	rp := n.named(route)
+	rp := p.planFor(p.cfg.Views.Load()).named(route)
 	if rp == nil {
 		return fault.New(fault.NotFound, "route %s was deleted", route)
 	}
@@ -80,7 +79,7 @@ func (p *Proxy) prepareCheck(route string, r *http.Request) error {
 		host += rp.http.Port()
 	}
 
-	x := forwarder{p, n, rp}.exchange(host)
+	x := forwarder{p, rp}.exchange(host)
 	x.in.Method, x.in.RequestURI = r.Method, r.URL.RequestURI()
 	if err := x.openSecrets(); err != nil {
 		return err
@@ -95,14 +94,13 @@ func (p *Proxy) prepareCheck(route string, r *http.Request) error {
 // forwarder implements healthcheck.Forwarder with the code that forwards users' requests.
 type forwarder struct {
 	p     *Proxy
-	plan  *plan
 	route *routePlan
 }
 
 // exchange returns an exchange for an anonymous request to host, which may include a port.
 func (f forwarder) exchange(host string) *exchange {
 	in := &http.Request{Host: host, URL: new(url.URL), TLS: new(tls.ConnectionState)}
-	return &exchange{p: f.p, in: in, plan: f.plan, route: f.route, protocol: plainHTTP{},
+	return &exchange{p: f.p, in: in, plan: f.route.plan.Load(), route: f.route, protocol: plainHTTP{},
 		source: source{text: checkClient},
 		req: gate.Request{ID: newID(), View: f.p.cfg.Views.Load(), Route: f.route.route,
 			Host: addressOf("", host).host}}
@@ -119,7 +117,8 @@ func (x *exchange) checkRequest(ctx context.Context, h http.Header) *http.Reques
 
 // Request implements healthcheck.Forwarder.
 func (f forwarder) Request(ctx context.Context, method string, u *url.URL, h http.Header) *http.Request {
-	x, config := f.exchange(u.Host), f.plan.view.Config
+	x := f.exchange(u.Host)
+	config := x.plan.view.Config
 	path, err := target.Parse(u.RequestURI())
 	ours := slices.Contains([]string{"", "443", f.Port(), f.advertisedPort()}, u.Port())
 	if err != nil || !ours || config.Match(x.req.Host, path.Clean) != f.route.route ||
@@ -137,7 +136,7 @@ func (f forwarder) Request(ctx context.Context, method string, u *url.URL, h htt
 
 // Port implements healthcheck.Forwarder.
 func (f forwarder) Port() string {
-	if settings := f.plan.view.Config.Settings; settings != nil {
+	if settings := f.route.plan.Load().view.Config.Settings; settings != nil {
 		issuer, err := url.Parse(settings.Issuer)
 		if err == nil && issuer.Port() != "" {
 			return issuer.Port()
@@ -168,7 +167,7 @@ func (f forwarder) IsInternal(host, location string) bool {
 	}
 
 	at := addressOf(cmp.Or(strings.TrimSuffix(scheme, ":"), "https"), rest)
-	if at.host == "" || f.plan.knows(at.host) || slices.Contains(f.route.addresses, at) {
+	if at.host == "" || f.route.plan.Load().knows(at.host) || slices.Contains(f.route.addresses, at) {
 		return false
 	}
 

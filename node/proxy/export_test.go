@@ -36,3 +36,16 @@ func (p *Proxy) LentBulkBuffers() int { return int(p.bulk.lent.Load()) }
 
 // Join relays one direction of a WebSocket.
 func (p *Proxy) Join(to, from io.ReadWriteCloser) { p.join(to, from) }
+
+// Route returns the plan of a route, as an opaque value.
+func (n *plan) Route(name string) *routePlan { return n.named(name) }
+
+// IsUsedByHealthChecks reports whether the health checks of all routes consult this plan.
+func (n *plan) IsUsedByHealthChecks() bool {
+	for _, rp := range n.ordered {
+		if rp.plan.Load() != n {
+			return false
+		}
+	}
+	return true
+}

@@ -36,7 +36,7 @@ func (p *Proxy) planFleet(n *plan, rp *routePlan) {
 		m := upstream.Member{Region: u.Region, Config: upstream.Config{URL: standIn}}
 		rp.regions[u.Region] = &routePlan{route: rp.route, kind: rp.kind}
 		p.planUpstreams(n, rp.regions[u.Region], []upstream.Member{m})
-		if n.relayed[u.Region] {
+		if len(rp.regions[u.Region].relayed) > 0 {
 			relayed = append(relayed, m)
 		}
 	}

@@ -94,7 +94,7 @@ func (x *exchange) rewrite(out *http.Request) {
 
 	trailer := x.in.Trailer
 	if len(trailer) > 0 {
-		stripTrailer(trailer, x.route.own)
+		stripTrailer(trailer, x.ownHeaders())
 	}
 	out.Trailer = trailer // populated once the body has been read, and then stripped again
 
@@ -105,7 +105,7 @@ func (x *exchange) rewrite(out *http.Request) {
 				return // net/http may still read the trailer
 			}
 			x.body.read.Store(true)
-			stripTrailer(trailer, x.route.own)
+			stripTrailer(trailer, x.ownHeaders())
 		}}
 		if !x.req.Stream {
 			body.wait, body.silent = x.route.bodyWait, x.bodyTimedOut
@@ -114,7 +114,7 @@ func (x *exchange) rewrite(out *http.Request) {
 	}
 
 	h := out.Header
-	stripIdentity(h, x.route.own)
+	stripIdentity(h, x.ownHeaders())
 	session.StripCookies(h)
 	if x.program != nil {
 		delete(h, x.program.Header)

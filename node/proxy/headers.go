@@ -30,13 +30,26 @@ func isCritical(folded []byte) bool {
 
 // ownHeaders is the set of headers that clients may not send to a specific route, in addition to the headers
 // that are stripped on every route.
+// The keys are in lowercase, which for a valid name equals the result of identity.FoldHeader.
 type ownHeaders struct {
-	names         resource.HeaderSet // a valid name in lowercase equals its result from identity.FoldHeader
-	impersonation bool               // all Impersonate-* headers
+	set           map[string]*resource.Route // the headers that the route sets
+	claimed       map[string]*resource.Route // see plan.claimed
+	asserted      resource.HeaderSet         // see resource.AssertionHeaders
+	impersonation bool                       // all Impersonate-* headers
+}
+
+// ownHeaders returns the headers that clients may not send to the exchange's route. Some of them depend on
+// other routes.
+func (x *exchange) ownHeaders() ownHeaders {
+	own := x.route.own
+	own.claimed, own.asserted = x.plan.claimed, x.plan.asserted[x.route.route]
+	return own
 }
 
 func (o ownHeaders) has(folded []byte) bool {
-	return len(o.names) > 0 && o.names.ListedBy(string(folded)) != nil || o.impersonation && impersonates(folded)
+	return o.set[string(folded)] != nil || o.claimed[string(folded)] != nil ||
+		len(o.asserted) > 0 && o.asserted.ListedBy(string(folded)) != nil ||
+		o.impersonation && impersonates(folded)
 }
 
 // stripIdentity removes every spelling of the identity and path headers that clients must not set, including

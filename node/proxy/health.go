@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"math/rand/v2"
 	"slices"
 	"time"
 
@@ -16,20 +17,15 @@ import (
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
-// served returns the routes that this node serves.
+// served returns the routes that this node serves, sorted by name.
 func (p *Proxy) served() []*routePlan {
-	var out []*routePlan
 	view := p.cfg.Views.Load()
 	if view == nil {
 		return nil
 	}
 	node := view.Keyring.Nodes[p.cfg.Node]
-	for r, rp := range p.planFor(view).routes {
-		if node != nil && view.Selects(node, r) {
-			out = append(out, rp)
-		}
-	}
-	return out
+	return slices.DeleteFunc(slices.Clone(p.planFor(view).ordered),
+		func(rp *routePlan) bool { return !view.Selects(node, rp.route) })
 }
 
 func (p *Proxy) servedGroups() (groups []*upstream.Group) {
@@ -126,7 +122,6 @@ func (p *Proxy) FailingUpstreams() []FailingUpstream {
 	}
 
 	served, logins := p.served(), p.failingLogins()
-	slices.SortFunc(served, func(a, b *routePlan) int { return cmp.Compare(a.route.Name, b.route.Name) })
 	var groups []*upstream.Group
 	for _, rp := range served {
 		groups = append(groups, rp.upstreams)
@@ -154,10 +149,12 @@ func (p *Proxy) FailingUpstreams() []FailingUpstream {
 }
 
 // AnsweringUpstreams yields the route and URL of each upstream that responded to its last request or health
-// check and is not failing. It omits proxies in other regions.
+// check and is not failing. It omits proxies in other regions. It starts at a random route, so that a report
+// with limited room does not always omit the same routes.
 func (p *Proxy) AnsweringUpstreams(yield func(route, url string) bool) {
-	logins := p.failingLogins()
-	for _, rp := range p.served() {
+	served, logins := p.served(), p.failingLogins()
+	start := rand.N(len(served) + 1) //nolint:gosec // no secret
+	for _, rp := range slices.Concat(served[start:], served[:start]) {
 		for _, u := range rp.upstreams.Fixed() {
 			if !u.IsNode() && rp.statusOf(u, logins).answering && !yield(rp.route.Name, u.Name) {
 				return

@@ -408,7 +408,8 @@ func (p *Proxy) probeMCP(ctx context.Context, t *probe.Trial) error {
 		return mcp.Probe(ctx, t)
 	}
 
-	x := &exchange{route: p.planFor(view).routes[view.Config.Route(t.Route.Name)]}
+	n := p.planFor(view)
+	x := &exchange{plan: n, route: n.routes[view.Config.Route(t.Route.Name)]}
 	x.req.View, x.req.Route = view, t.Route
 	x.req.Caller.Session = &session.Session{Identity: who}
 	var err error

@@ -48,16 +48,21 @@ type plan struct {
 	suffixes []string // suffixes of wildcard hosts, such as ".example.com"
 	routes   map[*resource.Route]*routePlan
 	byName   map[string]*routePlan
+	ordered  []*routePlan // by name
 	fleets   []*routePlan
 	public   *public.Checker
 	// claimed holds the folded names of all routes' claim_headers. They are stripped on every route, because
 	// the values are unsigned, and another route may reach the same application at a different address.
-	claimed map[string]*resource.Route
+	claimed  map[string]*resource.Route
+	asserted map[*resource.Route]resource.HeaderSet // see resource.AssertionHeaders
 
 	relayConfig string // the value of headerRelay that names this configuration's revision
 }
 
+// routePlan holds what this node precomputes for one route. Plans share the routePlan of an unchanged route,
+// so it must depend on nothing but the route and what reusable checks.
 type routePlan struct {
+	plan       atomic.Pointer[plan] // the newest plan that has this route
 	route      *resource.Route
 	kind       protocolKind
 	load       *routeLoad
@@ -72,8 +77,9 @@ type routePlan struct {
 	requests   []header        // request headers that the route sets
 	secrets    []*secretHeader // request headers whose values come from secrets
 	answers    []header        // response headers to set, or to remove if the value is empty
-	// own is the set of headers that clients may not send to this route.
+	// own holds the headers that clients may not send because of this route's fields. See exchange.ownHeaders.
 	own     ownHeaders
+	relayed []string // the other regions through which the route is relayed
 	seconds prometheus.Observer
 	usual   prometheus.Counter // counts allowed requests with status 200
 	// regions holds, for a fleet, the upstreams and local groups for each region's servers.
@@ -83,6 +89,7 @@ type routePlan struct {
 	fleet  *fleetLogins       // nil unless the route is a fleet
 	digest func() [32]byte    // routeDigest, cached because a fleet's route is large
 
+	mayOverride    bool // the route's zone allows cacheOverrides
 	cacheOverrides cachecontrol.Overrides
 }
 
@@ -111,12 +118,13 @@ func (p *Proxy) planFor(view *state.View) *plan {
 		return have
 	}
 
-	next := p.makePlan(view)
+	next := p.makePlan(view, have)
 	// A request with an old view must not replace a newer plan.
 	if have == nil || !view.Revision.Before(have.checked.Load().Revision) {
 		p.plan.Store(next)
-		var groups []*upstream.Group
-		for _, r := range next.routes {
+		groups := make([]*upstream.Group, 0, 2*len(next.ordered))
+		for _, r := range next.ordered {
+			r.plan.Store(next)
 			groups = append(groups, r.upstreams, r.local)
 		}
 		p.upstreams.Keep(groups...)
@@ -125,11 +133,14 @@ func (p *Proxy) planFor(view *state.View) *plan {
 	return next
 }
 
-func (p *Proxy) makePlan(view *state.View) *plan {
+// makePlan builds the plan of a view. It reuses the unchanged routes of the current plan, which may be nil.
+// The caller holds p.mu.
+func (p *Proxy) makePlan(view *state.View, current *plan) *plan {
 	c := view.Config
-	n := &plan{view: view, hosts: map[string]bool{}, public: public.NewChecker(c),
-		routes: map[*resource.Route]*routePlan{}, byName: map[string]*routePlan{},
-		claimed: map[string]*resource.Route{},
+	n := &plan{view: view, hosts: make(map[string]bool, len(c.Routes)), public: public.NewChecker(c),
+		routes: make(map[*resource.Route]*routePlan, len(c.Routes)),
+		byName: make(map[string]*routePlan, len(c.Routes)), ordered: make([]*routePlan, 0, len(c.Routes)),
+		claimed: map[string]*resource.Route{}, asserted: resource.AssertionHeaders(c),
 		relayed: map[string]bool{}, private: view.Keyring.IsPrivate(p.cfg.Node)}
 	n.checked.Store(view)
 	n.relayConfig = relayConfig + view.ConfigRevision.Exact()
@@ -157,15 +168,53 @@ func (p *Proxy) makePlan(view *state.View) *plan {
 				n.hosts[h] = true
 			}
 		}
-		n.routes[r] = p.planRoute(n, r)
-		n.byName[r.Name] = n.routes[r]
+
+		rp := current.reusable(n, r)
+		if rp == nil {
+			rp = p.planRoute(n, r)
+		}
+		n.add(rp)
 	}
 
-	asserted := resource.AssertionHeaders(c)
-	for r, rp := range n.routes {
-		rp.planHeaders(n.claimed, asserted[r])
+	for region := range n.relayed {
+		p.farRegionAt(region, view) // a reused route needs the region's current proxies too
 	}
 	return n
+}
+
+// reusable returns n's plan of a route if that is also valid in next, and otherwise nil. The receiver may be
+// nil.
+func (n *plan) reusable(next *plan, r *resource.Route) *routePlan {
+	if n == nil || n.private != next.private {
+		return nil
+	}
+	if rp := n.routes[r]; rp != nil && rp.mayOverride == next.mayOverrideCaching(r) {
+		return rp
+	}
+	return nil
+}
+
+func (n *plan) mayOverrideCaching(r *resource.Route) bool {
+	return len(n.view.Config.ForbiddenCacheHeaders(r)) == 0
+}
+
+// add adds a route to the plan. It does not modify rp, which other plans may share.
+func (n *plan) add(rp *routePlan) {
+	r := rp.route
+	n.routes[r], n.byName[r.Name], n.ordered = rp, rp, append(n.ordered, rp)
+	if rp.fleet != nil {
+		n.fleets = append(n.fleets, rp)
+	}
+
+	for _, region := range rp.relayed {
+		n.relayed[region] = true
+	}
+	var buf [128]byte
+	for _, claim := range rp.claims {
+		if folded := identity.FoldHeader(&buf, claim.name); n.claimed[string(folded)] == nil {
+			n.claimed[string(folded)] = r
+		}
+	}
 }
 
 func (p *Proxy) planRoute(n *plan, r *resource.Route) *routePlan {
@@ -176,8 +225,11 @@ func (p *Proxy) planRoute(n *plan, r *resource.Route) *routePlan {
 		usual:   p.metrics.requests.WithLabelValues(r.Name, "200", "allow"),
 		digest:  sync.OnceValue(func() [32]byte { return routeDigest(r) }),
 	}
+	rp.plan.Store(n)
+	rp.planHeaders()
 
-	if len(n.view.Config.ForbiddenCacheHeaders(r)) == 0 {
+	rp.mayOverride = n.mayOverrideCaching(r)
+	if rp.mayOverride {
 		rp.cacheOverrides = cachecontrol.OverridesIn(r.ResponseHeaders)
 	}
 
@@ -185,8 +237,6 @@ func (p *Proxy) planRoute(n *plan, r *resource.Route) *routePlan {
 		rp.assertions = append(rp.assertions, http.CanonicalHeaderKey(name))
 	}
 	for _, name := range slices.Sorted(maps.Keys(r.Assertion.ClaimHeaders)) {
-		var buf [128]byte
-		n.claimed[string(identity.FoldHeader(&buf, name))] = r
 		rp.claims = append(rp.claims, claimHeader{http.CanonicalHeaderKey(name), r.Assertion.ClaimHeaders[name]})
 	}
 
@@ -204,12 +254,11 @@ func (p *Proxy) planRoute(n *plan, r *resource.Route) *routePlan {
 	}
 	var healthOf string
 	if len(r.Upstreams) > 0 && r.TCPPort() == "" {
-		healthOf, rp.http = r.Name, p.planHTTPHealth(n, rp)
+		healthOf, rp.http = r.Name, p.planHTTPHealth(rp)
 	}
 
 	if r.IsFleet() {
 		p.planFleet(n, rp)
-		n.fleets = append(n.fleets, rp)
 		return rp
 	}
 
@@ -230,9 +279,8 @@ func (p *Proxy) planRoute(n *plan, r *resource.Route) *routePlan {
 	return rp
 }
 
-// planHeaders precomputes the headers that the route sets and strips. It must be called after claimed is
-// complete. The asserted argument is the route's entry in resource.AssertionHeaders.
-func (rp *routePlan) planHeaders(claimed map[string]*resource.Route, asserted resource.HeaderSet) {
+// planHeaders precomputes the headers that the route sets and strips.
+func (rp *routePlan) planHeaders() {
 	r, set := rp.route, map[string]*resource.Route{}
 	var buf [128]byte
 	for name, value := range r.RequestHeaders {
@@ -249,12 +297,7 @@ func (rp *routePlan) planHeaders(claimed map[string]*resource.Route, asserted re
 		rp.answers = append(rp.answers, header{http.CanonicalHeaderKey(name), value})
 	}
 
-	rp.own = ownHeaders{names: slices.Clone(asserted), impersonation: rp.namesImpersonation()}
-	for _, names := range []map[string]*resource.Route{claimed, set} {
-		if len(names) > 0 {
-			rp.own.names = append(rp.own.names, names)
-		}
-	}
+	rp.own = ownHeaders{set: set, impersonation: rp.namesImpersonation()}
 }
 
 // knows reports whether host belongs to a route or is the sign-in host. A wildcard matches one label, as in

@@ -91,7 +91,7 @@ func (p *Proxy) planUpstreams(n *plan, rp *routePlan, members []upstream.Member)
 		case m.Region == "" || m.Region == p.cfg.Region:
 			local = append(local, m)
 		case p.relays():
-			n.relayed[m.Region] = true
+			rp.relayed = append(rp.relayed, m.Region)
 			relay.Weights[p.farRegionAt(m.Region, n.view)] += max(m.Weight, 1)
 		}
 	}

@@ -1,8 +1,6 @@
 package proxy
 
 import (
-	"cmp"
-	"slices"
 	"sync/atomic"
 	"time"
 
@@ -50,8 +48,8 @@ func (p *Proxy) loadWarnings(now time.Time) (out []*iapmeshv1.Warning) {
 		return nil
 	}
 
-	for route, rp := range current.routes {
-		switch {
+	for _, rp := range current.ordered {
+		switch route := rp.route; {
 		case rp.load.looped.recent(now):
 			w := health.RouteWarning([]string{route.Name}, "its requests are caught in a forwarding "+
 				"loop because an upstream points back to the mesh. Point the upstream at the application itself")
@@ -67,7 +65,5 @@ func (p *Proxy) loadWarnings(now time.Time) (out []*iapmeshv1.Warning) {
 			})
 		}
 	}
-
-	slices.SortFunc(out, func(a, b *iapmeshv1.Warning) int { return cmp.Compare(a.Subject, b.Subject) })
 	return out
 }

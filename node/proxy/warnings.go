@@ -105,9 +105,6 @@ func (p *Proxy) review(view *state.View, now time.Time) {
 		}
 	}
 
-	for _, routes := range n.routes {
-		slices.Sort(routes)
-	}
 	maps.DeleteFunc(n.missing, func(of need, _ upstream.Failure) bool { return n.routes[of] == nil })
 }
 
