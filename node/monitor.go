@@ -43,6 +43,7 @@ type monitor struct {
 	selfCheck    *selfCheck
 	rolloutGate  *rolloutGate
 	secretsCheck secretsCheck
+	failingHosts routeScan[[]*iapmeshv1.FailingCertificate]
 }
 
 func newMonitor(c core, r roles, roleWarnings []warningSource) *monitor {
@@ -132,7 +133,9 @@ func (m *monitor) describeFailures(r *iapmeshv1.NodeReport) {
 		r.CertificateProblem = clipProblem(m.certificates.Problem(m.env.Now()))
 	}
 	if v := m.views.Load(); v != nil {
-		r.FailingCertificates = capList(m.hosts.Failing(v, m.env.Now()))
+		r.FailingCertificates = m.failingHosts.get(v, func() []*iapmeshv1.FailingCertificate {
+			return capList(m.hosts.Failing(v, m.env.Now()))
+		})
 		if r.CertificateProblem != "" {
 			// The leader adds the routes of these hosts to the text, so the text must name their certificates.
 			invalid, problem := m.hosts.Invalid(v, m.env.Now())

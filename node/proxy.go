@@ -52,6 +52,8 @@ type proxyRole struct {
 	listener     net.Listener
 	site         *reverse.Site // nil without dial_out
 	minted       mintedReport
+	answering    routeScan[[]byte]
+	failing      routeScan[[]proxy.FailingUpstream]
 }
 
 func newProxyRole(ctx context.Context, deps proxyDeps) (*proxyRole, error) {

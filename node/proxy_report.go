@@ -32,17 +32,22 @@ func (p *proxyRole) describe(r *iapmeshv1.NodeReport) {
 			Deadline: timestamppb.New(p.env.Now().Add(left).Round(time.Second))}
 	}
 
+	r.AnsweringUpstreams = p.answering.get(view, p.answeringUpstreams)
+	if view != nil {
+		r.FailingProviders = capList(p.signIn.Failing(view))
+	}
+	describeUpstreams(r, p.failing.get(view, p.server.FailingUpstreams))
+}
+
+// answeringUpstreams returns the encoded set of the upstreams that respond.
+func (p *proxyRole) answeringUpstreams() []byte {
 	answering := health.Upstreams{}
 	for route, url := range p.server.AnsweringUpstreams {
 		if len(answering) < health.MaxUpstreams {
 			answering.Add(route, url)
 		}
 	}
-	r.AnsweringUpstreams = answering.Bytes()
-	if view != nil {
-		r.FailingProviders = capList(p.signIn.Failing(view))
-	}
-	describeUpstreams(r, p.server.FailingUpstreams())
+	return answering.Bytes()
 }
 
 // mintedEvery is how long a mintedReport is cached. Counting 10,000 sessions takes milliseconds, and every
