@@ -155,3 +155,18 @@ func TestApplyKeepsChangeCommittedBetweenItsSteps(t *testing.T) {
 		t.Errorf("stored zones = %v, want both zones, and the applied digest in the view", got.Resources)
 	}
 }
+
+func TestResourcesFiltersByListOfKinds(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	applied := must.Get(w.Apply(t.Context(), "admin/ana", apply(t, zones("inner")+"---\n"+provider+numberedRoute(0, 0))))
+
+	got := must.Get(w.Resources(t.Context(), "IdentityProvider,Zone", ""))
+	if len(got.Resources) != 2 || got.Resources[0].Name != "okta" || got.Resources[1].Name != "inner" {
+		t.Errorf("resources = %v, want IdentityProvider/okta and Zone/inner", got.Resources)
+	}
+	if [32]byte(got.ManifestDigest) != applied.Digest || len(got.Manifest.Entries) != len(applied.Changes) {
+		t.Errorf("manifest has %d entries and the digest %x, want %d and %x", len(got.Manifest.Entries), got.ManifestDigest,
+			len(applied.Changes), applied.Digest)
+	}
+}

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strings"
 
 	"google.golang.org/protobuf/proto"
 
@@ -64,7 +65,8 @@ func (c *Controller) documents(
 	return docs, nil
 }
 
-// Resources returns the current resources, optionally filtered by kind and name.
+// Resources returns the current resources, optionally filtered by name and by a comma-separated list of
+// kinds. The caller must not modify the response's manifest.
 func (c *Controller) Resources(
 	ctx context.Context, kind, name string,
 ) (*iapmeshv1.GetResourcesResponse, error) {
@@ -73,11 +75,27 @@ func (c *Controller) Resources(
 		return nil, err
 	}
 	t := txn.NewTx(ctx, c.Store, v, c.Now())
+
+	// The view is usually current, and then spares decoding and hashing a manifest of thousands of entries.
+	stored, err := t.Get(state.PathManifest)
+	if err != nil {
+		return nil, err
+	}
+	if stored != nil && stored.Revision == v.ConfigRevision && v.Problem == nil {
+		return c.resourcesOf(ctx, v.Manifest, v.Config.Digest, resource.Ref{Kind: kind, Name: name})
+	}
+
 	m, err := t.Manifest()
 	if err != nil {
 		return nil, err
 	}
-	return c.resourcesOf(ctx, m, kind, name)
+	hashes := make(map[resource.Ref][32]byte, len(m.Entries))
+	for _, e := range m.Entries {
+		var hash [32]byte
+		copy(hash[:], e.Hash)
+		hashes[resource.Ref{Kind: e.Kind, Name: e.Name}] = hash
+	}
+	return c.resourcesOf(ctx, m, resource.Digest(hashes), resource.Ref{Kind: kind, Name: name})
 }
 
 // PastResources is like Resources, but returns the past configuration whose manifest digest appears in an
@@ -93,7 +111,8 @@ func (c *Controller) PastResources(
 	if err != nil {
 		return nil, err
 	}
-	out, err := c.resourcesOf(ctx, m, req.Kind, req.Name)
+	filter := resource.Ref{Kind: req.Kind, Name: req.Name}
+	out, err := c.resourcesOf(ctx, m, [32]byte(req.ManifestDigest), filter)
 	if err != nil {
 		return nil, err
 	}
@@ -101,30 +120,33 @@ func (c *Controller) PastResources(
 	return out, nil
 }
 
+// resourcesOf returns the resources of a manifest that match a filter, whose fields are as in Resources.
 func (c *Controller) resourcesOf(
-	ctx context.Context, m *iapmeshv1.Manifest, kind, name string,
+	ctx context.Context, m *iapmeshv1.Manifest, digest [32]byte, filter resource.Ref,
 ) (*iapmeshv1.GetResourcesResponse, error) {
-	docs, err := c.documents(ctx, m, func(resource.Ref) bool { return true })
+	const maxKinds = 100
+	kinds, selected := strings.SplitN(filter.Kind, ",", maxKinds), new(iapmeshv1.Manifest)
+	for _, e := range m.Entries {
+		if (filter.Name == "" || filter.Name == e.Name) && (filter.Kind == "" || slices.Contains(kinds, e.Kind)) {
+			selected.Entries = append(selected.Entries, e)
+		}
+	}
+	if len(selected.Entries) == 0 && filter.Name != "" {
+		return nil, fault.About(fault.New(fault.NotFound, "no %s/%s", filter.Kind, filter.Name),
+			diag.Resource(filter.Kind).Ref(filter.Name))
+	}
+
+	docs, err := c.documents(ctx, selected, func(resource.Ref) bool { return true })
 	if err != nil {
 		return nil, err
 	}
 
-	hashes := map[resource.Ref][32]byte{}
-	out := &iapmeshv1.GetResourcesResponse{Hashes: map[string][]byte{}, Manifest: m}
+	out := &iapmeshv1.GetResourcesResponse{Hashes: map[string][]byte{}, Manifest: m, ManifestDigest: digest[:]}
 	for _, ref := range slices.SortedFunc(maps.Keys(docs), resource.Ref.Compare) {
 		d := docs[ref]
-		hashes[ref] = d.Hash
-		if (kind == "" || kind == ref.Kind) && (name == "" || name == ref.Name) {
-			out.Resources = append(out.Resources, &iapmeshv1.Resource{Kind: ref.Kind, Name: ref.Name,
-				Spec: c.redactSpec(ctx, d.JSON), Source: d.Source})
-			out.Hashes[ref.String()] = d.Hash[:]
-		}
-	}
-
-	digest := resource.Digest(hashes)
-	out.ManifestDigest = digest[:]
-	if len(out.Resources) == 0 && name != "" {
-		return nil, fault.About(fault.New(fault.NotFound, "no %s/%s", kind, name), diag.Resource(kind).Ref(name))
+		out.Resources = append(out.Resources, &iapmeshv1.Resource{Kind: ref.Kind, Name: ref.Name,
+			Spec: c.redactSpec(ctx, d.JSON), Source: d.Source})
+		out.Hashes[ref.String()] = d.Hash[:]
 	}
 	return out, nil
 }

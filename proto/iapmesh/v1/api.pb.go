@@ -2997,7 +2997,7 @@ func (x *ResourceChange) GetAfter() []byte {
 
 type GetResourcesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	Kind  string                 `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"` // if empty, matches all kinds
+	Kind  string                 `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"` // a comma-separated list; if empty, matches all kinds
 	Name  string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"` // if empty, matches all names
 	// Selects an earlier configuration by its digest, as found in an audit record. If empty, the current
 	// configuration is returned.

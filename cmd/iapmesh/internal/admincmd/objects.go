@@ -17,6 +17,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/confighistory"
+	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/internal/text/strictyaml"
 	"github.com/iapmesh/iapmesh/node/access"
@@ -261,8 +262,14 @@ type listedResource struct {
 // empty.
 func listResources(kind string) lister {
 	return func(ctx context.Context, c *cli.Context, f listFilter) (*listing, error) {
-		resp, err := cli.Unary(ctx, c, iapmeshv1.ConfigServiceClient.GetResources,
-			&iapmeshv1.GetResourcesRequest{Kind: kind})
+		req := &iapmeshv1.GetResourcesRequest{Kind: kind, Name: f.name()}
+		if _, name, qualified := strings.Cut(req.Name, "/"); qualified {
+			req.Name = name
+		}
+		resp, err := cli.Unary(ctx, c, iapmeshv1.ConfigServiceClient.GetResources, req)
+		if req.Name != "" && fault.Is(err, fault.NotFound) {
+			return new(listing), nil // listObjects reports the name
+		}
 		if err != nil {
 			return nil, err
 		}
@@ -280,7 +287,7 @@ func listResources(kind string) lister {
 		var routes map[string]access.Route
 		if kind == "Route" {
 			l.columns = routeColumns()
-			if routes, err = fetchRoutes(ctx, c); err != nil {
+			if routes, err = fetchRoutes(ctx, c, req.Name, resp); err != nil {
 				return nil, err
 			}
 		}

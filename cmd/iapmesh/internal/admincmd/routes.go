@@ -16,9 +16,17 @@ func routeColumns() []string {
 	return []string{"NAME", "HOSTS", "UPSTREAMS", "HEALTH", "ACCESS", "+SOURCE", "+HASH"}
 }
 
-// fetchRoutes returns the mesh's routes, keyed by name.
-func fetchRoutes(ctx context.Context, c *cli.Context) (map[string]access.Route, error) {
-	routes, err := (&access.Mesh{API: c.LeaderConn()}).Routes(ctx)
+// fetchRoutes returns the summaries of the listed routes, keyed by name. name is empty if all routes are
+// listed.
+func fetchRoutes(
+	ctx context.Context, c *cli.Context, name string, listed *iapmeshv1.GetResourcesResponse,
+) (_ map[string]access.Route, err error) {
+	var routes []access.Route
+	if mesh := (&access.Mesh{API: c.LeaderConn()}); name == "" {
+		routes, err = mesh.Routes(ctx)
+	} else {
+		routes, err = mesh.RoutesIn(ctx, listed)
+	}
 	if err != nil {
 		return nil, err
 	}
