@@ -69,7 +69,7 @@ func startCompanyNodes(t *testing.T, program string) *company {
 		t.Fatal(err)
 	}
 	cert, key, err := m.CA.WriteLeaf(filepath.Join(m.Dir, "ca"), "all", harness.MixedAppHost, harness.MixedSignInHost,
-		companyConsole, "127.0.0.1")
+		companyConsole, "*."+harness.MixedAppHost, "127.0.0.1")
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -181,12 +181,12 @@ func (b *userBench) memory(when, field string) {
 }
 
 // usedCPU returns the CPU time of the control node plus that of all commands that have exited.
-func (b *userBench) usedCPU() time.Duration {
+func (c *company) usedCPU() time.Duration {
 	var commands syscall.Rusage
 	if err := syscall.Getrusage(syscall.RUSAGE_CHILDREN, &commands); err != nil {
-		b.T.Fatal(err)
+		c.T.Fatal(err)
 	}
-	return b.control.CPU() + time.Duration(commands.Utime.Nano()+commands.Stime.Nano())
+	return c.control.CPU() + time.Duration(commands.Utime.Nano()+commands.Stime.Nano())
 }
 
 // measure runs do for several rounds, and reports the median CPU time as the figure f.

@@ -17,7 +17,7 @@ import (
 
 // outerTargets run the tests that CI leaves out, because they need more programs or more time.
 var outerTargets = []string{
-	"e2e-apps e2e-release e2e-docs docs-pictures chaos bench-peers bench-audit bench-users bench-mesh",
+	"e2e-apps e2e-release e2e-docs docs-pictures chaos bench-peers bench-audit bench-users bench-routes bench-mesh",
 	"bench-mesh SITES=1",
 	"bench-distance bench-idle bench-ingress bench-joins",
 }
