@@ -150,7 +150,7 @@ func (f *Filter) readings() []Filter {
 }
 
 // requestText matches a request as a table row or a browser shows it, such as "GET wiki.example.com/a" or
-// "https://wiki.example.com:8443/a?b". The host needs a dot, so that searches for names and IDs stay indexed.
+// "https://wiki.example.com:8443/a?b". The host needs a dot, which distinguishes it from a name or an ID.
 var requestText = lazy.MustCompile( // read-only
 	`^(?:[A-Z]+ +)?(?:https?://)?([\w-]+(?:\.[\w-]+)+)(?::\d+)?(?:(/[^?#]*)(?:[?#].*)?)?$`)
 
@@ -163,9 +163,10 @@ func (f *Filter) textAsURL() (host, path string) {
 	return strings.ToLower(parts[1]), parts[2]
 }
 
-func isForHost(r *audit.Record, host string) bool {
+// hostOf returns the host that a record's request was sent to, without the port.
+func hostOf(r *audit.Record) string {
 	name, _, _ := strings.Cut(r.Host, ":")
-	return name == host
+	return name
 }
 
 // deviceWord occurs in every record of a request from a device.
@@ -190,9 +191,7 @@ func serverOf(r *audit.Record) (name, host string) {
 	if name == "" {
 		return "", ""
 	}
-
-	host, _, _ = strings.Cut(r.Host, ":")
-	return name, host
+	return name, hostOf(r)
 }
 
 func isAtServer(r *audit.Record, server string) bool {
@@ -245,7 +244,7 @@ func (f *Filter) matches(r *audit.Record, facts *auditfacts.Facts) bool {
 		(f.Route == "" || facts.Route == f.Route || slices.Contains(facts.ChangedRoutes, f.Route)) &&
 		(len(f.Routes) == 0 || f.Routes[facts.Route] || hasAny(f.Routes, facts.ChangedRoutes...)) &&
 		(f.server == "" || isAtServer(r, f.server)) &&
-		(f.host == "" || isForHost(r, f.host)) &&
+		(f.host == "" || hostOf(r) == f.host) &&
 		(f.device == "" || facts.Device == f.device) &&
 		(f.region == "" || r.Region == f.region) &&
 		(f.action == "" || facts.Action == f.action) &&
@@ -266,13 +265,6 @@ func (f *Filter) matches(r *audit.Record, facts *auditfacts.Facts) bool {
 		// A refusal count has a network as its source, so test for overlap.
 		(!f.Source.IsValid() || f.Source.Overlaps(facts.Source)) &&
 		(f.Path == "" || isAtOrBelow(r.Path, f.Path))
-}
-
-// isAtOrBelow reports whether a record's path is asked, or is below it. The path of a refused request may
-// have parameters, as in "/invoices;jsessionid=".
-func isAtOrBelow(path, asked string) bool {
-	rest, ok := strings.CutPrefix(path, strings.TrimSuffix(asked, "/"))
-	return ok && path != "" && (rest == "" || rest[0] == '/' || rest[0] == ';')
 }
 
 // matchesUser reports whether a record matches f.User. It also compares the subject exactly as stored,

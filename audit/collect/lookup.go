@@ -11,7 +11,8 @@ import (
 // hit holds the rows of a piece that contain a term.
 type hit struct {
 	index.Postings
-	field byte
+	field   byte
+	inexact bool // see probe
 }
 
 // hits holds the index results for a piece. It has one list per filter clause, then a list of the records
@@ -63,7 +64,7 @@ func (s *search) lookUp(pieces map[int]*piece) (map[int]hits, error) {
 					if found[p.Part] == nil {
 						found[p.Part] = make(hits, len(all))
 					}
-					found[p.Part][i] = append(found[p.Part][i], hit{p, term[0]})
+					found[p.Part][i] = append(found[p.Part][i], hit{p, term[0], probe.inexact})
 				}
 			})
 			if err != nil {
@@ -119,8 +120,8 @@ func disjoint(hits []hit) bool {
 	field := hits[0].field
 	// One record can have several terms with these fields.
 	repeats := field == termKey || field == termChanged || field == termMention
-	return field != termRequest && (!repeats || len(hits) == 1) &&
-		!slices.ContainsFunc(hits, func(h hit) bool { return h.field != field })
+	return (!repeats || len(hits) == 1) &&
+		!slices.ContainsFunc(hits, func(h hit) bool { return h.inexact || h.field != field })
 }
 
 // candidates returns the rows of a piece that definitely match according to the index, and the uncertain
@@ -156,7 +157,7 @@ func (s *search) candidates(p *piece, found hits) (sel *selection, uncertain ind
 		matched.Union(other)
 		for _, h := range clause {
 			add(matched, h)
-			if h.field == termRequest {
+			if h.inexact {
 				add(uncertain, h)
 			}
 		}

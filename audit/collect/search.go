@@ -223,9 +223,10 @@ func (s *search) outside(p *piece) bool {
 	if s.filter.From.IsZero() || s.a.offline {
 		return false
 	}
-	// Timestamps are at most maxAhead later than the storage time, so this margin misses no record.
+	// Timestamps are at most maxAhead later than the storage time, so this margin misses no record. A pack
+	// always gets it, so that a search finds the same records while the pack's index is rebuilt.
 	margin := maxAhead
-	if s.filter.Newest {
+	if s.filter.Newest && p.packed() == nil {
 		margin = clockMargin
 	}
 	info, err := p.stat()

@@ -7,6 +7,7 @@ import (
 	"math"
 	"net/http"
 	"net/netip"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -23,12 +24,14 @@ import (
 // its length. After changing a term, change termsVersion so that the index is rebuilt.
 const (
 	termAddress  = 'a' // a source address, as its length and bytes
+	termPath     = 'b' // a hash of the path or of one of its ancestors; see addPath
 	termChanged  = 'c' // a route changed by an apply
 	termDecision = 'd'
 	termEmail    = 'e' // the case-folded email address, then the subject
 	termRefusal  = 'f' // refusals: their minute in 8 bytes, then route, region, caller and a count
 	termRegion   = 'g'
 	termServer   = 'h' // an SSH fleet server's name or host name
+	termHost     = 'i' // the requested host, without its port
 	termKeyUse   = 'j' // the caller's key, the activity (joined, refusedAtJoin or refusedCall) and a count
 	termKind     = 'k'
 	termLack     = 'l' // one bit of auditfacts.Lack
@@ -46,8 +49,9 @@ const (
 	termDevice  = 'v' // the device, in lowercase
 	termRevoked = 'w' // a session that was revoked
 	termOther   = 'x' // a record that the index does not describe, so every search reads it
+	termDeep    = 'z' // a path that has more than hashedDepth segments; see addPath
 
-	termsVersion = "6"
+	termsVersion = "7"
 	// maxTerm limits the length of a term. A record with a longer term is indexed only under termOther, so that
 	// a compromised node cannot exhaust memory.
 	maxTerm = 1024
@@ -142,6 +146,8 @@ func (l *termList) of(r *audit.Record) [][]byte {
 	l.add(termSession, facts.Session)
 	l.add(termDevice, facts.Device)
 	l.add(termRegion, r.Region)
+	l.add(termHost, hostOf(r))
+	l.addPath(r.Path)
 	server, host := serverOf(r)
 	l.add(termServer, server)
 	if host != server {
@@ -324,6 +330,8 @@ func secondOf(t time.Time) uint32 { return uint32(min(max(t.Unix(), 0), math.Max
 type probe struct {
 	index.Range
 	accept func(term []byte) bool // if nil, every term in the range matches
+	// inexact is set if other values can have the same term, so that the records must be read to decide.
+	inexact bool
 }
 
 // clause matches the records that have a term matching any of its probes.
@@ -339,8 +347,7 @@ func beginning(field byte, values ...string) probe {
 }
 
 // clauses translates the filter into index lookups. Every selected record matches all of the clauses. The
-// converse also holds, except for the time range, termRequest collisions and filters for which needsRecords
-// is true.
+// converse also holds, except for the time range, inexact probes and filters for which needsRecords is true.
 func (f *Filter) clauses() (all []clause) {
 	add := func(wanted bool, probes ...probe) {
 		if wanted {
@@ -354,6 +361,8 @@ func (f *Filter) clauses() (all []clause) {
 	add(f.Route != "", beginning(termRoute, f.Route), exactly(termChanged, f.Route))
 	add(f.lacks != 0, lacking(f.lacks))
 	add(f.server != "", exactly(termServer, f.server))
+	add(f.host != "", exactly(termHost, f.host))
+	add(f.Path != "", pathProbes(f.Path)...)
 	add(f.device != "", exactly(termDevice, f.device))
 	add(f.region != "", exactly(termRegion, f.region))
 	add(f.errors, exactly(termResult, resultError))
@@ -361,29 +370,48 @@ func (f *Filter) clauses() (all []clause) {
 	add(f.Decision != "", exactly(termDecision, f.Decision))
 	add(f.Kind != "", exactly(termKind, string(f.Kind)))
 	add(f.action != "", actionProbes(f.action)...)
-	add(f.RequestID != "", exactly(termRequest, string(appendRequest(nil, f.RequestID))))
+	add(f.RequestID != "", requestProbe(f.RequestID))
 	add(f.SessionID != "", sessionProbe(termSession, f.SessionID), sessionProbe(termRevoked, f.SessionID))
 	add(len(f.Routes) > 0, append(oneOf(f.Routes, termRoute), oneOf(f.Routes, termChanged)...)...)
 	add(len(f.ProvisioningKeys) > 0 && !f.ProvisioningKeys[""], oneOf(f.ProvisioningKeys, termKey)...)
 
 	if f.Source.IsValid() {
-		add(true, probe{index.Prefix(string(appendAddress([]byte{termAddress}, f.Source))), func(term []byte) bool {
-			address, _ := netip.AddrFromSlice(term[2:])
-			return f.Source.Contains(address)
-		}}, probe{beginning(termNetwork).Range, func(term []byte) bool {
-			return f.Source.Overlaps(auditfacts.ParseSource(string(term[1:])))
-		}})
+		add(true, sourceProbes(f.Source)...)
 	}
-
-	var text clause
-	for _, reading := range f.readings() {
-		for _, c := range reading.clauses() { // at most one
-			text = append(text, c...)
-		}
+	if f.Text != "" && !f.searchesEvents() {
+		all = append(all, anyOf(f.readings())...)
 	}
-	host, _ := f.textAsURL() // hosts are not indexed
-	add(len(text) > 0 && !f.searchesEvents() && host == "", text...)
 	return all
+}
+
+// anyOf returns the clauses for the records that match any of the filters. For example, "a user, or both a
+// host and a path" becomes the two clauses "the user or the host" and "the user or the path".
+func anyOf(filters []Filter) []clause {
+	all := []clause{nil}
+	for _, f := range filters {
+		var widened []clause
+		for _, alternative := range f.clauses() {
+			for _, c := range all {
+				widened = append(widened, slices.Concat(c, alternative))
+			}
+		}
+		all = widened
+	}
+	return all
+}
+
+func sourceProbes(source netip.Prefix) clause {
+	addresses := index.Prefix(string(appendAddress([]byte{termAddress}, source)))
+	return clause{{Range: addresses, accept: func(term []byte) bool {
+		address, _ := netip.AddrFromSlice(term[2:])
+		return source.Contains(address)
+	}}, {Range: beginning(termNetwork).Range, accept: func(term []byte) bool {
+		return source.Overlaps(auditfacts.ParseSource(string(term[1:])))
+	}}}
+}
+
+func requestProbe(id string) probe {
+	return probe{Range: index.Exactly(string(appendRequest([]byte{termRequest}, id))), inexact: true}
 }
 
 func (f *Filter) userProbes() clause {
@@ -429,7 +457,8 @@ func oneOf(names map[string]bool, field byte) (c clause) {
 		nameOf = func(term []byte) string { return string(valuesOf(term[1:])[0]) }
 	}
 	if len(names) > maxRouteNeedles {
-		return clause{{beginning(field).Range, func(term []byte) bool { return names[nameOf(term)] }}}
+		named := func(term []byte) bool { return names[nameOf(term)] }
+		return clause{{Range: beginning(field).Range, accept: named}}
 	}
 	for name, wanted := range names {
 		if wanted {
@@ -441,7 +470,5 @@ func oneOf(names map[string]bool, field byte) (c clause) {
 
 // needsRecords reports whether the filter uses data that is not in the index, so that records must be read.
 func (f *Filter) needsRecords() bool {
-	host, _ := f.textAsURL()
-	return f.Path != "" || f.Text != "" && f.Text[0] == '/' || f.ProvisioningKeys[""] || f.searchesEvents() ||
-		f.FirstEvents || f.action != "" || host != ""
+	return f.ProvisioningKeys[""] || f.searchesEvents() || f.FirstEvents || f.action != ""
 }
