@@ -21,6 +21,7 @@ const (
 	aimDisk         = 120 // bytes per record
 	aimMemory       = 400 // MB
 	aimMemoryGrowth = 1.2 // no growth is intended, but the peak depends on when garbage is collected
+	aimPath         = 2   // CPU time of a search for a path, relative to a search for a user
 	aimStoring      = 1.5 // CPU time to store a record, relative to the older release
 )
 
@@ -69,6 +70,15 @@ type auditFigures struct {
 	disk, archive float64 // bytes per record
 	// Peak resident memory in MB, after all records were stored and converted, and at the end of the run.
 	memoryStoring, memory float64
+}
+
+// median returns the aggregator's median CPU time for a search, in ms.
+func (f auditFigures) median(search string) float64 {
+	var ms []float64
+	for _, c := range f.searches[search] {
+		ms = append(ms, c.aggregator)
+	}
+	return harness.Median(ms)
 }
 
 // store feeds records into the log, and returns the aggregator's CPU time per record, in µs.
@@ -172,11 +182,16 @@ func reportAuditFigures(t *testing.T, all []auditFigures, timesOld float64) {
 		}
 		aggregator := func(c cost) float64 { return c.aggregator }
 		rows = append(rows, auditRow{s.name + ", ms",
-			func(f auditFigures) float64 { return harness.Median(each(f, aggregator)) },
+			func(f auditFigures) float64 { return f.median(s.name) },
 			s.aim.Seconds() * 1e3, aimGrowth,
 			fmt.Sprintf("%.0f\t%.0f\t%.0f", slices.Max(each(last, aggregator)),
 				harness.Median(each(last, func(c cost) float64 { return c.control })),
 				harness.Median(each(last, func(c cost) float64 { return c.command })))})
+
+		if strings.HasPrefix(s.name, pathSearch) {
+			rows = append(rows, auditRow{name: "  times a search for a user", aim: aimPath,
+				figure: func(f auditFigures) float64 { return f.median(s.name) / f.median(userSearch) }})
+		}
 	}
 
 	rows = append(rows,

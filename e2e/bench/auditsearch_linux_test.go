@@ -27,6 +27,12 @@ type auditSearch struct {
 	ask   func(a *auditor, round int)
 }
 
+// The report compares each search whose name starts with pathSearch with userSearch.
+const (
+	userSearch = "newest 100 of a user"
+	pathSearch = "a path that "
+)
+
 func auditSearches() []auditSearch {
 	const quick, page = 100 * time.Millisecond, 200 * time.Millisecond
 	return []auditSearch{ // Searches of the last hour come first, because that hour empties as time passes.
@@ -37,8 +43,12 @@ func auditSearches() []auditSearch {
 		{"by session id", quick, 9, (*auditor).bySession},
 		{"explain", quick, 9, (*auditor).explain},
 		{"newest 100", quick, 9, (*auditor).newest},
-		{"newest 100 of a user", quick, 9, (*auditor).byUser},
+		{userSearch, quick, 9, (*auditor).byUser},
 		{"newest 100 of a route", quick, 9, (*auditor).byRoute},
+		{pathSearch + "nobody requested", quick, 9, (*auditor).byAbsentPath},
+		{pathSearch + "is busy", quick, 9, (*auditor).byBusyPath},
+		{pathSearch + "is under a busy one", quick, 9, (*auditor).byDeepPath},
+		{pathSearch + "is in a URL", quick, 9, (*auditor).byURL},
 		{"one second in the past", quick, 9, (*auditor).oneSecond},
 		{"key lineage of 24 hours", page, 9, (*auditor).lineageOfADay},
 		{"key lineage of most of the log", page, 9, (*auditor).lineageOfMost},
@@ -159,6 +169,38 @@ func (a *auditor) byRoute(round int) {
 		route = 0
 	}
 	a.query(100, func(r request) bool { return r.route == route }, "--route", companyRoute(int(route)))
+}
+
+func (a *auditor) byAbsentPath(int) {
+	if found := recordsIn(a.T, a.command("query", "audit", "--path", "/admin")); len(found) > 0 {
+		a.T.Errorf("query audit --path /admin returned %d records, want none", len(found))
+	}
+}
+
+// byBusyPath searches for the API of the busiest route, which has thousands of different paths.
+func (a *auditor) byBusyPath(int) {
+	a.query(100, func(r request) bool { return r.route == 0 && strings.HasPrefix(r.path(), "/api/") },
+		"--path", "/"+companyRoute(0)+"/api")
+}
+
+// anyItem returns the path of one numbered item in the busiest route's API, and a test for its requests.
+func (a *auditor) anyItem() (path string, fits func(request) bool) {
+	q := a.anyRequest()
+	for q.route != 0 || q.item == 0 {
+		q = a.anyRequest()
+	}
+	return "/" + companyRoute(0) + q.path(),
+		func(r request) bool { return r.route == 0 && r.page == q.page && r.item == q.item }
+}
+
+func (a *auditor) byDeepPath(int) {
+	path, fits := a.anyItem()
+	a.query(100, fits, "--path", path)
+}
+
+func (a *auditor) byURL(int) {
+	path, fits := a.anyItem()
+	a.query(100, fits, "https://"+harness.MixedAppHost+path)
 }
 
 func (a *auditor) newest(int) { a.query(100, func(request) bool { return true }) }
