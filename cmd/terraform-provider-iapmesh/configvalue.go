@@ -30,6 +30,16 @@ func newKindSchemas() kindSchemas {
 	return all
 }
 
+// ofType returns the schema of the kind that a Terraform resource type manages, or nil.
+func (k kindSchemas) ofType(name string) *configured {
+	for kind, get := range k {
+		if resourceTypeOf(kind) == name {
+			return get()
+		}
+	}
+	return nil
+}
+
 // typed converts an object to the schema of its kind. Each returned error is prefixed with where.
 func (k kindSchemas) typed(kind string, object tftypes.Value, where string) (tftypes.Value, []error) {
 	fields := maps.Clone(attributes(object))
@@ -37,7 +47,7 @@ func (k kindSchemas) typed(kind string, object tftypes.Value, where string) (tft
 
 	var to converter
 	c := k[kind]()
-	typed := tftypes.NewValue(c.fullType, to.object(fields, c.full.Attributes, where))
+	typed := to.object(fields, c.fullType, c.full.Attributes, where)
 	slices.SortFunc(to.problems, func(a, b error) int { return strings.Compare(a.Error(), b.Error()) })
 	return typed, to.problems
 }

@@ -134,7 +134,7 @@ func (c *converter) value(v tftypes.Value, want tftypes.Type, known keys, at str
 		}
 	case tftypes.Object:
 		if v.As(&fields) == nil {
-			return tftypes.NewValue(t, c.object(fields, known, at))
+			return c.object(fields, t, known, at)
 		}
 	default:
 		if scalar := scalarOf(v, want); scalar != nil {
@@ -146,7 +146,9 @@ func (c *converter) value(v tftypes.Value, want tftypes.Type, known keys, at str
 	return tftypes.NewValue(want, nil)
 }
 
-func (c *converter) object(fields map[string]tftypes.Value, known keys, at string) map[string]tftypes.Value {
+func (c *converter) object(
+	fields map[string]tftypes.Value, want tftypes.Object, known keys, at string,
+) tftypes.Value {
 	for name := range fields {
 		c.checkKey(name, known, at)
 	}
@@ -154,14 +156,14 @@ func (c *converter) object(fields map[string]tftypes.Value, known keys, at strin
 	for name, a := range known {
 		f, given := fields[name]
 		if !given {
-			f = tftypes.NewValue(typeOf(a), nil)
+			f = tftypes.NewValue(want.AttributeTypes[name], nil)
 		}
 		if f.IsNull() && a.IsRequired() {
 			c.bad(at, "%s is required", name)
 		}
-		out[name] = c.value(f, typeOf(a), keysOf(a), at+"."+name)
+		out[name] = c.value(f, want.AttributeTypes[name], keysOf(a), at+"."+name)
 	}
-	return out
+	return tftypes.NewValue(want, out)
 }
 
 func (c *converter) checkKey(name string, known keys, at string) {
@@ -255,7 +257,7 @@ func (c *configured) typed(v tftypes.Value) (tftypes.Value, []error) {
 	out := maps.Clone(attributes(v))
 	for name, a := range c.full.Attributes {
 		if known := keysOf(a); known != nil {
-			out[name] = to.value(out[name], typeOf(a), known, name)
+			out[name] = to.value(out[name], c.fullType.AttributeTypes[name], known, name)
 		}
 	}
 	slices.SortFunc(to.problems, func(a, b error) int { return strings.Compare(a.Error(), b.Error()) })

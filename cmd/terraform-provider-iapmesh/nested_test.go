@@ -5,7 +5,6 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/hashicorp/terraform-plugin-framework/providerserver"
 	"github.com/hashicorp/terraform-plugin-go/tfprotov6"
 	"github.com/hashicorp/terraform-plugin-go/tftypes"
 
@@ -15,7 +14,7 @@ import (
 // Terraform silently drops misspelled keys from an argument that has an object type.
 func TestNoArgumentHasObjectType(t *testing.T) {
 	t.Parallel()
-	all, err := providerserver.NewProtocol6(iapmesh{})().GetProviderSchema(t.Context(),
+	all, err := newServer().GetProviderSchema(t.Context(),
 		&tfprotov6.GetProviderSchemaRequest{})
 	if err != nil || len(all.Diagnostics) > 0 {
 		t.Fatalf("GetProviderSchema: error %v, diagnostics %v; want neither", err, all.Diagnostics)

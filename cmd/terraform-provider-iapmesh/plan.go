@@ -98,7 +98,8 @@ func (c *configured) mistakes(v tftypes.Value) []error {
 	return slices.DeleteFunc(fault.List(err), func(e error) bool { return fault.Is(e, fault.NotFound) })
 }
 
-// ModifyPlan implements resource.ResourceWithModifyPlan.
+// ModifyPlan implements resource.ResourceWithModifyPlan. Most unchanged resources do not reach it: see
+// planUnchanged.
 func (c *configured) ModifyPlan(
 	ctx context.Context, req framework.ModifyPlanRequest, resp *framework.ModifyPlanResponse,
 ) {
@@ -148,9 +149,10 @@ func (c *configured) preview(
 	p.noteRemaining(ref, diags)
 	if !req.State.Raw.IsNull() {
 		old := c.refOf(ctx, req.State, diags)
-		p.noteRemaining(old, diags)
 		if old == ref {
-			p.note(&p.kept, ref, diags)
+			p.noteKept(ref, diags)
+		} else {
+			p.noteRemaining(old, diags)
 		}
 	}
 

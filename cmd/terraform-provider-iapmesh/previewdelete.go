@@ -150,6 +150,12 @@ func (p *previewer) noteRemaining(ref resource.Ref, diags *diag.Diagnostics) {
 	}
 }
 
+// noteKept records that a resource of the state stays in the mesh under the same name.
+func (p *previewer) noteKept(ref resource.Ref, diags *diag.Diagnostics) {
+	p.noteRemaining(ref, diags)
+	p.note(&p.kept, ref, diags)
+}
+
 // handsOver reports whether a resource that the plan deletes is still in use, and is adopted by another
 // Terraform address in the same plan. Such a deletion must not fail, because Terraform may not start the
 // adoption until the deletion has finished.

@@ -20,7 +20,7 @@ import (
 )
 
 // iapmesh is the provider. Resources, data sources and ephemeral resources get a *mesh as provider data.
-type iapmesh struct{}
+type iapmesh struct{ server *server }
 
 // Metadata implements provider.Provider.
 func (iapmesh) Metadata(_ context.Context, _ provider.MetadataRequest, resp *provider.MetadataResponse) {
@@ -46,7 +46,7 @@ func (iapmesh) Schema(_ context.Context, _ provider.SchemaRequest, resp *provide
 }
 
 // Configure implements provider.Provider.
-func (iapmesh) Configure(
+func (p iapmesh) Configure(
 	ctx context.Context, req provider.ConfigureRequest, resp *provider.ConfigureResponse,
 ) {
 	var ref types.String
@@ -58,6 +58,7 @@ func (iapmesh) Configure(
 		m.json = os.Getenv(profileJSON)
 	}
 
+	p.server.mesh = m
 	resp.ResourceData, resp.DataSourceData, resp.EphemeralResourceData = m, m, m
 	if m.unknown {
 		return
@@ -90,9 +91,9 @@ func missingProfile(ref string) string {
 }
 
 // Resources implements provider.Provider.
-func (iapmesh) Resources(context.Context) []func() resource.Resource {
+func (p iapmesh) Resources(context.Context) []func() resource.Resource {
 	// The framework creates a new resource value for every call, so shared data is created here.
-	kinds, run := newKindSchemas(), new(configRun)
+	kinds, run := p.server.kinds, new(configRun)
 	out := []func() resource.Resource{
 		func() resource.Resource { return &configResource{kinds: kinds, run: run} },
 		func() resource.Resource { return &provisioningKey{} },

@@ -45,7 +45,7 @@ func configureWith(t *testing.T, ref tftypes.Value) diag.Diagnostics {
 		map[string]tftypes.Value{"profile": ref,
 			allowPublicArgument: tftypes.NewValue(tftypes.List{ElementType: tftypes.String}, nil)})
 	var resp provider.ConfigureResponse
-	iapmesh{}.Configure(t.Context(), provider.ConfigureRequest{Config: tfsdk.Config{Raw: config, Schema: s.Schema}},
+	iapmesh{new(server)}.Configure(t.Context(), provider.ConfigureRequest{Config: tfsdk.Config{Raw: config, Schema: s.Schema}},
 		&resp)
 	return resp.Diagnostics
 }

@@ -14,11 +14,13 @@ const (
 )
 
 // server wraps the framework's provider server. It sets a protocol flag that the framework does not expose,
-// notes the secrets of the state, and drops the warnings that Terraform has already received about the
-// profile or an iapmesh_config.
+// notes the secrets of the state, plans unchanged resources, and drops the warnings that Terraform has
+// already received about the profile or an iapmesh_config.
 type server struct {
 	tfprotov6.ProviderServer
 
+	kinds   kindSchemas
+	mesh    *mesh // nil until the provider is configured
 	secrets stateSecrets
 	shown   *shownWarnings
 	// config identifies the provider block, so that two meshes can have the same warning. Terraform configures
@@ -27,7 +29,9 @@ type server struct {
 }
 
 func newServer() tfprotov6.ProviderServer {
-	return &server{ProviderServer: providerserver.NewProtocol6(iapmesh{})(), shown: newShownWarnings()}
+	s := &server{kinds: newKindSchemas(), shown: newShownWarnings()}
+	s.ProviderServer = providerserver.NewProtocol6(iapmesh{s})()
+	return s
 }
 
 type allowUnknownKey struct{}
@@ -88,6 +92,10 @@ func (s *server) PlanResourceChange(
 	ctx context.Context, req *tfprotov6.PlanResourceChangeRequest,
 ) (*tfprotov6.PlanResourceChangeResponse, error) {
 	defer s.secrets.call()()
+
+	if resp := s.planUnchanged(ctx, req); resp != nil {
+		return resp, nil
+	}
 
 	var allowed bool
 	ctx = context.WithValue(ctx, stateSecretsKey{}, &s.secrets)

@@ -19,7 +19,7 @@ import (
 var outerTargets = []string{
 	"e2e-apps e2e-release e2e-docs docs-pictures chaos bench-peers bench-audit bench-users bench-routes bench-mesh",
 	"bench-mesh SITES=1",
-	"bench-distance bench-idle bench-ingress bench-joins",
+	"bench-distance bench-idle bench-ingress bench-joins bench-terraform",
 }
 
 // childProcesses lists test functions that are not real tests, but helper programs that another test
