@@ -202,7 +202,7 @@ func (c generator) filter(records int) collect.Filter {
 		Kind:      sometimes(c, 5, audit.KindDecision, audit.KindOutcome, audit.KindForged, audit.KindSignIn, collect.Events),
 		RequestID: sometimes(c, 8, c.id()), SessionID: sometimes(c, 8, c.id()), Path: sometimes(c, 10, "/", "/admin"),
 		From: sometimes(c, 4, c.time(c.IntN(records))), To: sometimes(c, 4, c.time(c.IntN(records))),
-		Text:  sometimes(c, 8, c.id(), c.email(), c.key(), c.subject(), c.route(), "/admin", "10.0.0.1", "2001:db8::/32",
+		Text: sometimes(c, 8, c.id(), c.email(), c.key(), c.subject(), c.route(), "/admin", "10.0.0.1", "2001:db8::/32",
 			"wiki.example.com", "https://shop.example.com/admin"),
 		Limit: pick(c, 0, 1, 7, 100), Newest: c.IntN(3) > 0, WithoutEvents: c.IntN(2) > 0,
 		ProvisioningKeys: sometimes(c, 8, map[string]bool{c.key(): true, c.key(): true}),

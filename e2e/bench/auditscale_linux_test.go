@@ -189,7 +189,7 @@ func reportAuditFigures(t *testing.T, all []auditFigures, timesOld float64) {
 				harness.Median(each(last, func(c cost) float64 { return c.command })))})
 
 		if strings.HasPrefix(s.name, pathSearch) {
-			rows = append(rows, auditRow{name: "  times a search for a user", aim: aimPath,
+			rows = append(rows, auditRow{name: "  times a search for a user", aim: aimPath, beside: "\t\t",
 				figure: func(f auditFigures) float64 { return f.median(s.name) / f.median(userSearch) }})
 		}
 	}
