@@ -176,8 +176,6 @@ type peer struct {
 	helpers []int            // other processes that count as part of the peer
 }
 
-func named(name string) func(*peer) bool { return func(p *peer) bool { return p.name == name } }
-
 // sum adds up a figure over the peer's process, its helpers and its children, such as nginx's workers.
 func (p *peer) sum(t *testing.T, figure func(testing.TB, int) float64) float64 {
 	t.Helper()
