@@ -66,7 +66,7 @@ func TestCommandsValidateUserNames(t *testing.T) {
 	line.expectOutput(0, `write "ana@example.com"`, "", "query", "audit", "--user", "ana@example.com;")
 
 	line.expectOutput(0, "blocked user "+ana.Subject, "", "revoke", "user", "ANA@Example.com", "--block")
-	line.expectOutput(0, "", "", "revoke", "user", ana.Subject, "--block")
+	line.expectOutput(0, "was already blocked", "", "revoke", "user", ana.Subject, "--block")
 }
 
 func TestRevokeFindsUserInAuditLogCaseInsensitively(t *testing.T) {
