@@ -27,7 +27,8 @@ func TestSessionIsRenewedUntilProviderRefuses(t *testing.T) {
 		r.EventuallyServes(bob)
 	}
 
-	for hour := range 6 {
+	// Go well beyond session.recheck plus session.offline, because Bob may stay listed until then.
+	for hour := range 7 {
 		mesh.Drift(50 * time.Minute)
 		for _, r := range regions {
 			r.Serves(ana, http.StatusOK)
