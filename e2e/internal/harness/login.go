@@ -4,6 +4,7 @@ package harness
 
 import (
 	"bufio"
+	"cmp"
 	"errors"
 	"fmt"
 	"io"
@@ -25,7 +26,7 @@ func (p *Person) SignsInCommandLine(here Region, host string, env []string) {
 	})
 
 	at := strings.TrimPrefix(here.URL(host, ""), "https://")
-	cmd := exec.Command(p.Mesh.program, "login", at, "--no-browser")
+	cmd := exec.Command(cmp.Or(p.Mesh.program, Binary(p.T)), "login", at, "--no-browser")
 	cmd.Env, cmd.Dir = env, p.Mesh.Dir
 	code, err := cmd.StdinPipe()
 	shown, shownErr := cmd.StderrPipe()
