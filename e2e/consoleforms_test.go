@@ -126,16 +126,14 @@ func TestConsoleFormsCanBeCompletedByKeyboard(t *testing.T) {
 		b.reads("GET wiki.localhost/")
 	}
 
-	// An export has the page's filters: of all applied changes, only those of the deleted route.
+	// An export has the page's filters: only the records of the deleted route.
 	b.visits(west.Console + "/audit?route=wiki")
-	b.script(`document.querySelector("#audit-action").value = "apply"; ""`)
-	b.clicks("Filter")
-	b.checks("audit-action", "of wiki with the action apply")
+	b.reads("of wiki")
 	file := b.script(`fetch("/audit.csv?" + new URLSearchParams(new FormData(filters))).then(r => r.text())`)
 	rows := strings.Split(strings.TrimSpace(file), "\n")[1:]
 	if len(rows) == 0 || slices.ContainsFunc(rows, func(row string) bool {
-		return !strings.Contains(row, "apply") || !strings.Contains(row, "wiki")
+		return !strings.Contains(row, "wiki")
 	}) {
-		t.Errorf("want only the changes of wiki in the export:\n%s", file)
+		t.Errorf("want only the records of wiki in the export:\n%s", file)
 	}
 }

@@ -32,7 +32,6 @@ func TestAuditPageFiltersByKeyRefusalAndAdminChange(t *testing.T) {
 		}
 	}
 	owner.sees("/audit?answer=deny", join, "Tried to join the mesh")
-	owner.sees("/audit?action=key.revoke", "1 entry with the action key.revoke", "Revoked key edge", "--action key.revoke")
 	owner.sees("/audit?answer=admin", "Issued key edge", "Rotated key edge", "Revoked key edge",
 		"--kind change")
 

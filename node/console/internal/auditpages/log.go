@@ -26,7 +26,7 @@ type auditPage struct {
 	Query, First, Last       string
 	Exact                    []exactFilter
 	Routes, Answers, Periods []ui.Option
-	Regions, Actions         []ui.Option
+	Regions                  []ui.Option
 	Missing                  []string
 	SameName, More, Older    ui.Cell
 	Records                  *ui.Table
@@ -96,12 +96,6 @@ func parseSearch(r *web.Request) (req *iapmeshv1.QueryRequest, words, flags stri
 		flag("region", req.Region)
 	}
 
-	req.Action = query.Get("action")
-	if req.Action != "" {
-		words += " with the action " + ui.Printable(req.Action)
-		flag("action", req.Action)
-	}
-
 	switch answer := query.Get("answer"); answer {
 	case auditview.ShowErrors, auditview.ShowRateLimited:
 		req.Errors, req.RateLimited = answer == auditview.ShowErrors, answer == auditview.ShowRateLimited
@@ -164,7 +158,6 @@ func showLog(r *web.Request) (*web.Page, error) {
 	data := &auditPage{Query: query.Get("q"), Proof: lastProof(r), Export: "Export as CSV",
 		Routes:  auditRouteOptions(r, req.Route, nil),
 		Regions: auditRegionOptions(r, req.Region),
-		Actions: auditActionOptions(req.Action),
 		Answers: ui.Options(query.Get("answer"), "", "Everything", audit.Deny, "Refused", audit.Allow, "Allowed",
 			auditview.ShowErrors, "Errors (5xx)", auditview.ShowRateLimited, "Rate-limited",
 			string(audit.KindSignIn), "Sign-ins", showChanges, "Changes", string(audit.KindRevocation),
@@ -396,17 +389,6 @@ func auditRouteOptions(r *web.Request, chosen string, records []access.Record) [
 		if name != "" && r.View.Config.Route(name) == nil {
 			label := ui.Printable(ui.Clip(name)) + " (no longer exists)"
 			options = append(options, ui.Options(chosen, name, label)...)
-		}
-	}
-	return options
-}
-
-// auditActionOptions lists the leader's actions, and the chosen action even if other nodes record it.
-func auditActionOptions(chosen string) []ui.Option {
-	options := ui.Options(chosen, "", "All")
-	for _, name := range slices.Compact(slices.Sorted(slices.Values(append(auditread.Actions(), chosen)))) {
-		if name != "" {
-			options = append(options, ui.Options(chosen, name, ui.Printable(ui.Clip(name)))...)
 		}
 	}
 	return options
