@@ -24,7 +24,7 @@ func TestRoutesOfOneApplicationShareItsAssertionHeaders(t *testing.T) {
 	asserted := resource.AssertionHeaders(config)
 	first, last := config.Route("app0"), config.Route("app199")
 	if names := asserted[first].Without(nil); len(names) != routes || asserted[first].ListedBy("x-assert-199") != last {
-		t.Fatalf("app0 has %d assertion headers, want those of all %d routes", len(names), routes)
+		t.Fatalf("app0 has %d assertion headers, want %d, one from each route", len(names), routes)
 	}
 
 	asserted[first][0]["x-shared"] = first
