@@ -2,7 +2,6 @@ package proxy
 
 import (
 	"crypto/tls"
-	"maps"
 	"slices"
 	"strconv"
 	"sync/atomic"
@@ -133,9 +132,9 @@ func (h hostCertificates) Collect(ch chan<- prometheus.Metric) {
 	if n == nil {
 		return
 	}
-	hosts := slices.Collect(maps.Keys(n.hosts))
-	for _, suffix := range n.suffixes {
-		hosts = append(hosts, "*"+suffix)
+	hosts := slices.Clone(n.signIn)
+	for _, r := range n.view.Config.Routes {
+		hosts = append(hosts, r.Hosts...)
 	}
 	slices.Sort(hosts)
 	for _, host := range slices.Compact(hosts) { // several routes may share a host

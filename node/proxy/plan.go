@@ -10,7 +10,6 @@ import (
 	"net/url"
 	"slices"
 	"strconv"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -36,21 +35,19 @@ const (
 
 // plan holds what this node precomputes from a configuration in order to serve requests.
 type plan struct {
-	view     *state.View                // the first view with this configuration
-	checked  atomic.Pointer[state.View] // the latest view for which the plan is known to be valid
-	relayed  map[string]bool            // the other regions through which routes are relayed
-	private  bool                       // this node is a private proxy
-	trusted  []netip.Prefix
-	asking   []netip.Prefix // addresses of ingresses, which are also in trusted
-	hsts     string         // the HSTS header's value; empty if disabled
-	device   string         // the host of device_url, unless it is also a sign-in host
-	hosts    map[string]bool
-	suffixes []string // suffixes of wildcard hosts, such as ".example.com"
-	routes   map[*resource.Route]*routePlan
-	byName   map[string]*routePlan
-	ordered  []*routePlan // by name
-	fleets   []*routePlan
-	public   *public.Checker
+	view    *state.View                // the first view with this configuration
+	checked atomic.Pointer[state.View] // the latest view for which the plan is known to be valid
+	relayed map[string]bool            // the other regions through which routes are relayed
+	private bool                       // this node is a private proxy
+	trusted []netip.Prefix
+	asking  []netip.Prefix // addresses of ingresses, which are also in trusted
+	hsts    string         // the HSTS header's value; empty if disabled
+	device  string         // the host of device_url, unless it is also a sign-in host
+	signIn  []string       // the hosts that Settings names
+	routes  map[*resource.Route]*routePlan
+	ordered []*routePlan // by name
+	fleets  []*routePlan
+	public  *public.Checker
 	// claimed holds the folded names of all routes' claim_headers. They are stripped on every route, because
 	// the values are unsigned, and another route may reach the same application at a different address.
 	claimed  map[string]*resource.Route
@@ -98,7 +95,7 @@ func (n *plan) named(route string) *routePlan {
 	if n == nil {
 		return nil
 	}
-	return n.byName[route]
+	return n.routes[n.view.Config.Route(route)]
 }
 
 type header struct{ name, value string }
@@ -137,22 +134,18 @@ func (p *Proxy) planFor(view *state.View) *plan {
 // The caller holds p.mu.
 func (p *Proxy) makePlan(view *state.View, current *plan) *plan {
 	c := view.Config
-	n := &plan{view: view, hosts: make(map[string]bool, len(c.Routes)), public: public.NewChecker(c),
-		routes: make(map[*resource.Route]*routePlan, len(c.Routes)),
-		byName: make(map[string]*routePlan, len(c.Routes)), ordered: make([]*routePlan, 0, len(c.Routes)),
+	n := &plan{view: view, public: public.NewChecker(c),
+		routes: make(map[*resource.Route]*routePlan, len(c.Routes)), ordered: make([]*routePlan, 0, len(c.Routes)),
 		claimed: map[string]*resource.Route{}, asserted: resource.AssertionHeaders(c),
 		relayed: map[string]bool{}, private: view.Keyring.IsPrivate(p.cfg.Node)}
 	n.checked.Store(view)
 	n.relayConfig = relayConfig + view.ConfigRevision.Exact()
 
 	if c.Settings != nil {
-		n.hosts[c.Settings.SignInHost] = true
-		for _, h := range c.Settings.SignInReturnHosts {
-			n.hosts[h] = true
-		}
+		n.signIn = append([]string{c.Settings.SignInHost}, c.Settings.SignInReturnHosts...)
 		if h := c.Settings.DeviceHost(); h != "" && !c.Settings.ForSignIn(h) {
 			// Treat the host as known, so that its requests get an error that says they reached the wrong port.
-			n.hosts[h], n.device = true, h
+			n.signIn, n.device = append(n.signIn, h), h
 		}
 		if age := time.Duration(c.Settings.HSTS); age > 0 {
 			n.hsts = "max-age=" + strconv.Itoa(int(age.Seconds()))
@@ -161,13 +154,6 @@ func (p *Proxy) makePlan(view *state.View, current *plan) *plan {
 	}
 
 	for _, r := range c.Routes {
-		for _, h := range r.Hosts {
-			if suffix, ok := strings.CutPrefix(h, "*"); ok {
-				n.suffixes = append(n.suffixes, suffix)
-			} else {
-				n.hosts[h] = true
-			}
-		}
 
 		rp := current.reusable(n, r)
 		if rp == nil {
@@ -201,7 +187,8 @@ func (n *plan) mayOverrideCaching(r *resource.Route) bool {
 // add adds a route to the plan. It does not modify rp, which other plans may share.
 func (n *plan) add(rp *routePlan) {
 	r := rp.route
-	n.routes[r], n.byName[r.Name], n.ordered = rp, rp, append(n.ordered, rp)
+	n.routes[r] = rp
+	n.ordered = append(n.ordered, rp)
 	if rp.fleet != nil {
 		n.fleets = append(n.fleets, rp)
 	}
@@ -300,16 +287,10 @@ func (rp *routePlan) planHeaders() {
 	rp.own = ownHeaders{set: set, impersonation: rp.namesImpersonation()}
 }
 
-// knows reports whether host belongs to a route or is the sign-in host. A wildcard matches one label, as in
-// Configuration.Match.
+// knows reports whether host belongs to a route or is a sign-in host.
 func (n *plan) knows(host string) bool {
-	if n.hosts[host] {
-		return true
-	}
-	return slices.ContainsFunc(n.suffixes, func(suffix string) bool {
-		label, ok := strings.CutSuffix(host, suffix)
-		return ok && label != "" && !strings.Contains(label, ".")
-	})
+	return n.view.Config.HasRoute(host, func(*resource.Route) bool { return true }) ||
+		slices.Contains(n.signIn, host)
 }
 
 // certificate returns the TLS client certificate in the named secret, which the mesh presents to applications

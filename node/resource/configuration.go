@@ -55,7 +55,7 @@ type wildcard struct {
 // regions argument lists the regions that the mesh knows. All problems are returned in one error. In its
 // list, references to something missing are NotFound, and all other problems are Invalid.
 func Compile(docs []Document, regions []string) (*Configuration, error) {
-	return compileAfter(nil, docs, regions)
+	return compileAfter(nil, docs, digestOf(docs), regions)
 }
 
 // Document returns the source document of a resource, or the zero Document if c has no such resource.
@@ -67,8 +67,11 @@ func (c *Configuration) Documents() []Document {
 }
 
 // compileAfter compiles docs. It shares the compiled form of unchanged routes with earlier, which may be nil.
-func compileAfter(earlier *Configuration, docs []Document, regions []string) (*Configuration, error) {
-	c := &Configuration{Providers: map[string]*IdentityProvider{}, Services: map[string]*Service{},
+func compileAfter(
+	earlier *Configuration, docs []Document, digest [32]byte, regions []string,
+) (*Configuration, error) {
+	c := &Configuration{Digest: digest,
+		Providers: map[string]*IdentityProvider{}, Services: map[string]*Service{},
 		table: make(map[string][]place, len(docs)), docs: make(map[Ref]Document, len(docs)),
 		Routes: make([]*Route, 0, len(docs)), regions: slices.Clone(regions),
 		TemporaryGroups: map[string]*TemporaryGroup{}, slipCache: &slipCache{}, fleets: map[string]*fleet{},
@@ -113,7 +116,6 @@ func compileAfter(earlier *Configuration, docs []Document, regions []string) (*C
 		}
 	}
 
-	c.Digest = digestOf(docs)
 	slices.SortFunc(c.Routes, func(a, b *Route) int { return strings.Compare(a.Name, b.Name) })
 	c.index()
 

@@ -5,18 +5,12 @@ import "slices"
 // Recompile returns the same result as Compile, but is faster because it reuses the work for unchanged routes
 // from c, which may be nil. It does not modify c. If nothing has changed, it returns c.
 func (c *Configuration) Recompile(docs []Document, regions []string) (*Configuration, error) {
-	if c != nil && c.isOf(docs, regions) {
+	digest := digestOf(docs)
+	if c != nil && c.Policy != nil && digest == c.Digest && slices.Equal(regions, c.regions) &&
+		!slices.ContainsFunc(docs, func(d Document) bool { return !c.has(d) }) {
 		return c, nil
 	}
-	return compileAfter(c, docs, regions)
-}
-
-func (c *Configuration) isOf(docs []Document, regions []string) bool {
-	if c.Policy == nil || len(docs) != len(c.docs) || !slices.Equal(regions, c.regions) ||
-		slices.ContainsFunc(docs, func(d Document) bool { return !c.has(d) }) {
-		return false
-	}
-	return digestOf(docs) == c.Digest // differs if docs has a duplicate
+	return compileAfter(c, docs, digest, regions)
 }
 
 // has reports whether c was compiled from a document with the same content and source.
