@@ -126,11 +126,23 @@ func forEachBrowser(t *testing.T, open func(i int) error) {
 	}
 }
 
+// idleMemory returns the peer's memory without garbage. A node releases its garbage after ten idle seconds in a
+// row, which its periodic work for open streams can postpone.
 func (p *peer) idleMemory(t *testing.T) float64 {
-	if p.node {
-		<-time.After(15 * time.Second) // a node releases its garbage after ten idle seconds
+	if !p.node {
+		return p.sum(t, processMemory)
 	}
-	return p.sum(t, processMemory)
+
+	earliest := time.Now().Add(9 * time.Second)
+	for range 8 {
+		<-time.After(15 * time.Second) // a scrape may itself count as work
+		kB := p.sum(t, processMemory)
+		if readCounter(t, scrape(t, p.ops), "go_memstats_last_gc_time_seconds") > float64(earliest.Unix()) {
+			return kB
+		}
+	}
+	t.Fatalf("%s did not release its garbage within two minutes", p.name)
+	return 0
 }
 
 // busyMemory returns the peer's peak memory under load. A node's load lasts for a whole cycle of the garbage
