@@ -1,5 +1,5 @@
 # Only linters that find bugs, or enforce a CONTRIBUTING.md rule that a reviewer could miss. See docs/decisions/0001.
-# internal/repocheck enforces the rules that need no linter: layers, trust boundaries, package comments, init and
+# testkit/repocheck enforces the rules that need no linter: layers, trust boundaries, package comments, init and
 # time.Sleep.
 version: "2"
 
@@ -96,7 +96,7 @@ linters:
     staticcheck:
       checks:
         - all
-        - -ST1000 # internal/repocheck requires package comments
+        - -ST1000 # testkit/repocheck requires package comments
         - -ST1020 # revive requires comments on exported names
         - -ST1021
         - -ST1022
@@ -109,7 +109,7 @@ linters:
       - linters: [lll]
         source: '`'
       - linters: [lll]
-        path: _test\.go$|^cmd/iapmesh/|^internal/(dev|testkit)/|^e2e/|^node/(page|login)/|^policy/schema\.go$
+        path: _test\.go$|^cmd/iapmesh/|^(dev|testkit|e2e)/|^internal/page/|^node/signin/login/|^policy/schema\.go$
       # In tests, a missing Close or an unchecked error either fails the test anyway or is harmless. So are weak
       # randomness and broad file permissions in a t.TempDir.
       - path: _test\.go$|/nodetest/|/storetest/|/buckettest/|^e2e/
@@ -118,7 +118,7 @@ linters:
       - linters: [revive]
         text: should be of the form
       # These method names are dictated by the zitadel/oidc interfaces.
-      - path: ^internal/dev/idp/
+      - path: ^dev/idp/
         linters: [staticcheck]
         text: ST1003
       # A deferred Close or Remove only cleans up after the result is known. Code that writes a file closes it

@@ -10,7 +10,7 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 var codeDeclaration = regexp.MustCompile(`(?m)^\t\w+ += "(.*?)"(?: +// (.*))?$`)

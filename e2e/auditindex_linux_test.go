@@ -16,10 +16,10 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
-	"github.com/iapmesh/iapmesh/internal/testkit/buckettest"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node"
 	"github.com/iapmesh/iapmesh/node/identity"
+	"github.com/iapmesh/iapmesh/testkit/buckettest"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 // TestAuditSearchesStayCompleteAcrossUpgradeAndRollback switches an aggregator between the previous release

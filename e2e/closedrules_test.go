@@ -7,9 +7,9 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/iapmesh/iapmesh/dev"
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
-	"github.com/iapmesh/iapmesh/internal/dev"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 // unsafeRules has an editor's public route in a private zone, and a condition without effect. Its arguments are

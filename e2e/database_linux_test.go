@@ -17,8 +17,8 @@ import (
 	"syscall"
 	"testing"
 
+	"github.com/iapmesh/iapmesh/dev/ca"
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
-	"github.com/iapmesh/iapmesh/internal/dev/ca"
 )
 
 // databaseStory is the fixture shared by the PostgreSQL and MySQL scenarios. Their route is named orders.

@@ -254,7 +254,7 @@ func (u *userTerminal) connects(application string) (string, error) {
 	return string(out), err
 }
 
-// portAfter returns the port of an address plus an offset, the way internal/dev/mesh/ports.go assigns
+// portAfter returns the port of an address plus an offset, the way dev/mesh/ports.go assigns
 // ports.
 func portAfter(t *testing.T, address string, offset int) string {
 	t.Helper()

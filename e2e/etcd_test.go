@@ -24,8 +24,8 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
-	"github.com/iapmesh/iapmesh/internal/testkit/certtest"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/certtest"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 // TestMeshMovesToEtcdAndBack migrates a mesh under load to a three-member etcd cluster. It then fills

@@ -18,7 +18,7 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 // TestMeshSurvivesEtcdFaults runs a mesh on three real etcd members. It cuts one member off from its peers,

@@ -11,9 +11,9 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/iapmesh/iapmesh/dev"
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
-	"github.com/iapmesh/iapmesh/internal/dev"
-	"github.com/iapmesh/iapmesh/node/nodetest"
+	"github.com/iapmesh/iapmesh/testkit/nodetest"
 )
 
 // buildNextRelease builds the current source with two extra route fields: require_device, which has a row

@@ -14,8 +14,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/iapmesh/iapmesh/dev"
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
-	"github.com/iapmesh/iapmesh/internal/dev"
 )
 
 // How much a node's memory may grow, in bytes, while it forwards a large file, and for each file that waits

@@ -19,12 +19,12 @@ import (
 	"testing"
 	"time"
 
+	"github.com/iapmesh/iapmesh/dev"
+	"github.com/iapmesh/iapmesh/dev/ca"
+	"github.com/iapmesh/iapmesh/dev/idp"
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
-	"github.com/iapmesh/iapmesh/internal/dev"
-	"github.com/iapmesh/iapmesh/internal/dev/ca"
-	"github.com/iapmesh/iapmesh/internal/dev/idp"
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/testkit/hosts"
+	"github.com/iapmesh/iapmesh/testkit/hosts"
 )
 
 // Host names in the multi-host cluster. Test clients resolve each of them to the address of one chosen

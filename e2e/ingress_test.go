@@ -18,9 +18,9 @@ import (
 
 	"github.com/coder/websocket"
 
+	"github.com/iapmesh/iapmesh/dev/app"
+	"github.com/iapmesh/iapmesh/dev/ca"
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
-	"github.com/iapmesh/iapmesh/internal/dev/app"
-	"github.com/iapmesh/iapmesh/internal/dev/ca"
 )
 
 // TestIngressInteropForwardAuthWorksWithRealIngresses has real ingresses check each request with a node (forward authentication), using the

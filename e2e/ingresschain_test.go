@@ -12,8 +12,8 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
-	"github.com/iapmesh/iapmesh/internal/testkit/certtest"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/certtest"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 // sendsTwoIntermediates gives the nodes a certificate chain like Let's Encrypt's: the development CA is

@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
-	"github.com/iapmesh/iapmesh/internal/testkit/hosts"
+	"github.com/iapmesh/iapmesh/testkit/hosts"
 )
 
 const orderPath = "/far/order"

@@ -13,7 +13,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
-	"github.com/iapmesh/iapmesh/internal/testkit/hosts"
+	"github.com/iapmesh/iapmesh/testkit/hosts"
 )
 
 // plant is a private network with two proxies that dial out, behind a NAT router that blocks all inbound

@@ -29,9 +29,9 @@ import (
 	healthv1 "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/metadata"
 
+	"github.com/iapmesh/iapmesh/dev"
+	"github.com/iapmesh/iapmesh/dev/app"
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
-	"github.com/iapmesh/iapmesh/internal/dev"
-	"github.com/iapmesh/iapmesh/internal/dev/app"
 )
 
 // natStory is a plant with applications, and a user who accesses them.

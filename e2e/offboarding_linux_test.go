@@ -11,9 +11,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/iapmesh/iapmesh/dev"
+	"github.com/iapmesh/iapmesh/dev/mesh"
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
-	"github.com/iapmesh/iapmesh/internal/dev"
-	"github.com/iapmesh/iapmesh/internal/dev/mesh"
 	"github.com/iapmesh/iapmesh/keyring"
 )
 

@@ -13,9 +13,9 @@ import (
 	"syscall"
 	"testing"
 
+	"github.com/iapmesh/iapmesh/dev"
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 	"github.com/iapmesh/iapmesh/internal/atomicfile"
-	"github.com/iapmesh/iapmesh/internal/dev"
 )
 
 // TestPowerCutLosesOnlyUnsyncedFiles validates the power cut simulation that the other power cut tests rely

@@ -15,9 +15,9 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/iapmesh/iapmesh/dev/mesh"
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
-	"github.com/iapmesh/iapmesh/internal/dev/mesh"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 func TestQuickstartLoginWorksAsWrittenAndSatisfiesDoctor(t *testing.T) {

@@ -8,8 +8,8 @@ import (
 	"strings"
 	"time"
 
+	"github.com/iapmesh/iapmesh/dev"
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
-	"github.com/iapmesh/iapmesh/internal/dev"
 )
 
 // asksForAnAccount has ana request temporary access to the SSH account deploy, and checks that her terminal

@@ -23,10 +23,10 @@ import (
 
 	"github.com/chromedp/chromedp"
 
+	"github.com/iapmesh/iapmesh/dev"
+	"github.com/iapmesh/iapmesh/dev/ca"
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
-	"github.com/iapmesh/iapmesh/internal/dev"
-	"github.com/iapmesh/iapmesh/internal/dev/ca"
-	"github.com/iapmesh/iapmesh/internal/testkit/certtest"
+	"github.com/iapmesh/iapmesh/testkit/certtest"
 )
 
 // TestSAMLInteropSignsInAndOutWithRealProvider signs in and out with the SAML provider in apps/saml.mjs, which verifies the mesh's

@@ -13,8 +13,8 @@ import (
 	"github.com/chromedp/chromedp"
 	"golang.org/x/sync/errgroup"
 
+	"github.com/iapmesh/iapmesh/dev/mesh"
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
-	"github.com/iapmesh/iapmesh/internal/dev/mesh"
 )
 
 // TestSessionLifecycleInBrowserOutlastsTokenLifetime signs in once and uses three applications in three regions, each in its own

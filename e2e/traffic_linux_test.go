@@ -10,8 +10,8 @@ import (
 	"sync"
 	"time"
 
+	"github.com/iapmesh/iapmesh/dev"
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
-	"github.com/iapmesh/iapmesh/internal/dev"
 )
 
 // user is a signed-in user on the office host, with a client for each proxy that shares the same session.

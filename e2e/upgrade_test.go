@@ -10,8 +10,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/iapmesh/iapmesh/dev"
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
-	"github.com/iapmesh/iapmesh/internal/dev"
 	"github.com/iapmesh/iapmesh/internal/version"
 )
 

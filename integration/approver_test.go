@@ -4,7 +4,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/iapmesh/iapmesh/node/nodetest"
+	"github.com/iapmesh/iapmesh/testkit/nodetest"
 )
 
 func TestApprovalRequiresRecentMFA(t *testing.T) {

@@ -10,10 +10,10 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/audit/collect"
-	"github.com/iapmesh/iapmesh/internal/testkit/buckettest"
 	"github.com/iapmesh/iapmesh/node"
-	"github.com/iapmesh/iapmesh/node/nodetest"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+	"github.com/iapmesh/iapmesh/testkit/buckettest"
+	"github.com/iapmesh/iapmesh/testkit/nodetest"
 )
 
 func TestBucketStoresAuditLogAndOutageDoesNotAffectUsers(t *testing.T) {

@@ -3,7 +3,7 @@ package integration_test
 import (
 	"testing"
 
-	"github.com/iapmesh/iapmesh/node/nodetest"
+	"github.com/iapmesh/iapmesh/testkit/nodetest"
 )
 
 func TestStoppingNodeRecordsEndOfItsAuditLog(t *testing.T) {

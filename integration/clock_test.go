@@ -7,8 +7,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/iapmesh/iapmesh/node/nodetest"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+	"github.com/iapmesh/iapmesh/testkit/nodetest"
 )
 
 // A leader whose clock is wrong steps down, and reports that it is unready because of its clock. No session

@@ -4,8 +4,8 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/iapmesh/iapmesh/node/nodetest"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+	"github.com/iapmesh/iapmesh/testkit/nodetest"
 )
 
 // All nodes of a test mesh share one certificate, which covers the console's host, so doctor must report

@@ -9,9 +9,9 @@ import (
 
 	"golang.org/x/oauth2"
 
-	"github.com/iapmesh/iapmesh/node/login"
-	"github.com/iapmesh/iapmesh/node/nodetest"
-	"github.com/iapmesh/iapmesh/node/signins"
+	"github.com/iapmesh/iapmesh/node/signin/login"
+	"github.com/iapmesh/iapmesh/node/signin/signins"
+	"github.com/iapmesh/iapmesh/testkit/nodetest"
 )
 
 func TestSharedSignInLinkDoesNotTransferDeviceTrust(t *testing.T) {

@@ -15,9 +15,9 @@ import (
 	"sync/atomic"
 	"testing"
 
-	"github.com/iapmesh/iapmesh/internal/dev"
-	"github.com/iapmesh/iapmesh/internal/dev/mdm"
-	"github.com/iapmesh/iapmesh/node/nodetest"
+	"github.com/iapmesh/iapmesh/dev"
+	"github.com/iapmesh/iapmesh/dev/mdm"
+	"github.com/iapmesh/iapmesh/testkit/nodetest"
 )
 
 // deviceMesh is a mesh with the device authorities "laptops" and "phones". nodetest.EchoHost has these

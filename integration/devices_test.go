@@ -17,11 +17,11 @@ import (
 
 	"google.golang.org/grpc"
 
-	"github.com/iapmesh/iapmesh/internal/dev/mdm"
-	"github.com/iapmesh/iapmesh/internal/testkit/scenario"
-	"github.com/iapmesh/iapmesh/node/login"
-	"github.com/iapmesh/iapmesh/node/nodetest"
+	"github.com/iapmesh/iapmesh/dev/mdm"
+	"github.com/iapmesh/iapmesh/node/signin/login"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+	"github.com/iapmesh/iapmesh/testkit/nodetest"
+	"github.com/iapmesh/iapmesh/testkit/scenario"
 )
 
 const (

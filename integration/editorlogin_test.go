@@ -9,12 +9,12 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/audit"
-	"github.com/iapmesh/iapmesh/internal/dev/idp"
-	"github.com/iapmesh/iapmesh/internal/profile"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
-	"github.com/iapmesh/iapmesh/internal/testkit/scenario"
+	"github.com/iapmesh/iapmesh/cluster/profile"
+	"github.com/iapmesh/iapmesh/dev/idp"
 	"github.com/iapmesh/iapmesh/keyring"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/scenario"
 )
 
 func (m *ssoMesh) setZoneEditors(zone string, entries ...string) {

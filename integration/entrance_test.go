@@ -19,13 +19,13 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/iapmesh/iapmesh/cluster/peer"
-	"github.com/iapmesh/iapmesh/internal/nat/entrance"
-	"github.com/iapmesh/iapmesh/internal/testkit/loopback"
-	"github.com/iapmesh/iapmesh/internal/testkit/scenario"
 	"github.com/iapmesh/iapmesh/node"
-	"github.com/iapmesh/iapmesh/node/nodetest"
+	"github.com/iapmesh/iapmesh/node/proxy/nat/entrance"
 	"github.com/iapmesh/iapmesh/node/resource"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+	"github.com/iapmesh/iapmesh/testkit/loopback"
+	"github.com/iapmesh/iapmesh/testkit/nodetest"
+	"github.com/iapmesh/iapmesh/testkit/scenario"
 )
 
 // joinConns copies data in both directions until one side closes.

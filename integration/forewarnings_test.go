@@ -4,7 +4,7 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/node"
-	"github.com/iapmesh/iapmesh/node/nodetest"
+	"github.com/iapmesh/iapmesh/testkit/nodetest"
 )
 
 func TestNearlyFullDiskWarnsUntilSpaceIsFreed(t *testing.T) {

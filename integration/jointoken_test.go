@@ -18,15 +18,15 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/enroll"
 	"github.com/iapmesh/iapmesh/cluster/peer"
-	"github.com/iapmesh/iapmesh/internal/nat/entrance"
-	"github.com/iapmesh/iapmesh/internal/testkit/loopback"
-	"github.com/iapmesh/iapmesh/internal/testkit/platformtest"
-	"github.com/iapmesh/iapmesh/internal/testkit/scenario"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node"
-	"github.com/iapmesh/iapmesh/node/nodetest"
+	"github.com/iapmesh/iapmesh/node/proxy/nat/entrance"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+	"github.com/iapmesh/iapmesh/testkit/loopback"
+	"github.com/iapmesh/iapmesh/testkit/nodetest"
+	"github.com/iapmesh/iapmesh/testkit/platformtest"
+	"github.com/iapmesh/iapmesh/testkit/scenario"
 )
 
 func TestRejectedJoinsDoNotConsumeRateLimitOfValidNodes(t *testing.T) {

@@ -6,7 +6,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/iapmesh/iapmesh/node/nodetest"
+	"github.com/iapmesh/iapmesh/testkit/nodetest"
 )
 
 // Users sign in once a day: their session is renewed in any region while they work, and the identity

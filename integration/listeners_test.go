@@ -8,9 +8,9 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/iapmesh/iapmesh/internal/testkit/loopback"
 	"github.com/iapmesh/iapmesh/node"
-	"github.com/iapmesh/iapmesh/node/nodetest"
+	"github.com/iapmesh/iapmesh/testkit/loopback"
+	"github.com/iapmesh/iapmesh/testkit/nodetest"
 )
 
 func TestListenersHandleProxyProtocolAndHTTPRedirect(t *testing.T) {

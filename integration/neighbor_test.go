@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/node"
-	"github.com/iapmesh/iapmesh/node/nodetest"
+	"github.com/iapmesh/iapmesh/testkit/nodetest"
 )
 
 func TestBrokenProxyLeavesRelayedRequestsToItsNeighbor(t *testing.T) {

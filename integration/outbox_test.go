@@ -14,11 +14,11 @@ import (
 	"golang.org/x/oauth2"
 	"google.golang.org/protobuf/types/known/durationpb"
 
-	"github.com/iapmesh/iapmesh/internal/testkit/scenario"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node"
-	"github.com/iapmesh/iapmesh/node/nodetest"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+	"github.com/iapmesh/iapmesh/testkit/nodetest"
+	"github.com/iapmesh/iapmesh/testkit/scenario"
 )
 
 // stepUps signs one browser in many times with alternating accounts, and returns a copy of each session.

@@ -16,10 +16,10 @@ import (
 
 	"google.golang.org/grpc"
 
-	"github.com/iapmesh/iapmesh/internal/testkit/certtest"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
-	"github.com/iapmesh/iapmesh/node/nodetest"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+	"github.com/iapmesh/iapmesh/testkit/certtest"
+	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/nodetest"
 )
 
 // storeJoined stores a certificate and its key as cat joins two files that have a BOM and no final newline.

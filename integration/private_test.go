@@ -14,8 +14,8 @@ import (
 	cryptossh "golang.org/x/crypto/ssh"
 	"google.golang.org/grpc"
 
-	"github.com/iapmesh/iapmesh/node/nodetest"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+	"github.com/iapmesh/iapmesh/testkit/nodetest"
 )
 
 func TestPrivateProxyServesOnlyItsRoutesAndHoldsOnlyItsSecrets(t *testing.T) {

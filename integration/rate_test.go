@@ -19,11 +19,11 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/iapmesh/iapmesh/audit"
-	"github.com/iapmesh/iapmesh/internal/testkit/scenario"
-	"github.com/iapmesh/iapmesh/internal/tunnel"
-	"github.com/iapmesh/iapmesh/node/nodetest"
-	"github.com/iapmesh/iapmesh/node/session"
+	"github.com/iapmesh/iapmesh/node/proxy/tunnel"
+	"github.com/iapmesh/iapmesh/node/signin/session"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+	"github.com/iapmesh/iapmesh/testkit/nodetest"
+	"github.com/iapmesh/iapmesh/testkit/scenario"
 )
 
 // rateCaller is a user's API client, which sends its requests to one node.

@@ -6,8 +6,8 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/node"
-	"github.com/iapmesh/iapmesh/node/nodetest"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+	"github.com/iapmesh/iapmesh/testkit/nodetest"
 )
 
 // The leader stops accepting new connections, but reports still arrive over its established ones, and a

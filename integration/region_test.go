@@ -7,9 +7,9 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
-	"github.com/iapmesh/iapmesh/internal/testkit/scenario"
-	"github.com/iapmesh/iapmesh/node/nodetest"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+	"github.com/iapmesh/iapmesh/testkit/nodetest"
+	"github.com/iapmesh/iapmesh/testkit/scenario"
 )
 
 // pinUpstreamsToRegion configures all upstreams as reachable from only one region. The header

@@ -9,7 +9,7 @@ import (
 	"syscall"
 	"testing"
 
-	"github.com/iapmesh/iapmesh/node/nodetest"
+	"github.com/iapmesh/iapmesh/testkit/nodetest"
 )
 
 // BenchmarkRelayed compares requests to one site through two proxies: one has a direct connection to the

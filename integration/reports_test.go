@@ -9,8 +9,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/dev/idp"
-	"github.com/iapmesh/iapmesh/node/nodetest"
+	"github.com/iapmesh/iapmesh/dev/idp"
+	"github.com/iapmesh/iapmesh/testkit/nodetest"
 )
 
 // When the identity provider tells one region that a user has signed out or is disabled, the user's

@@ -15,11 +15,11 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node"
 	"github.com/iapmesh/iapmesh/node/bootstrap"
-	"github.com/iapmesh/iapmesh/node/nodetest"
+	"github.com/iapmesh/iapmesh/testkit/nodetest"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // fakeVaultTransit implements as much of Vault's transit engine as a seal needs: it returns the plaintext

@@ -5,8 +5,8 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/iapmesh/iapmesh/node/nodetest"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+	"github.com/iapmesh/iapmesh/testkit/nodetest"
 )
 
 // stopAndLeave stops a node and makes it leave the mesh.

@@ -9,10 +9,10 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/rpc"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
-	"github.com/iapmesh/iapmesh/internal/testkit/scenario"
-	"github.com/iapmesh/iapmesh/node/nodetest"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/nodetest"
+	"github.com/iapmesh/iapmesh/testkit/scenario"
 )
 
 // publicRoutes returns the mesh's configuration with both routes open to anyone, so that no session can expire

@@ -17,11 +17,11 @@ import (
 	"go.opentelemetry.io/otel/propagation"
 	sdk "go.opentelemetry.io/otel/sdk/trace"
 
-	"github.com/iapmesh/iapmesh/internal/testkit/otlp"
-	"github.com/iapmesh/iapmesh/internal/testkit/scenario"
-	"github.com/iapmesh/iapmesh/node/nodetest"
-	"github.com/iapmesh/iapmesh/node/tracing"
+	"github.com/iapmesh/iapmesh/internal/tracing"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+	"github.com/iapmesh/iapmesh/testkit/nodetest"
+	"github.com/iapmesh/iapmesh/testkit/otlp"
+	"github.com/iapmesh/iapmesh/testkit/scenario"
 )
 
 // startTracedApp starts an application that uses OpenTelemetry's standard HTTP handler and defaults. It

@@ -7,9 +7,9 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/iapmesh/iapmesh/node/nodetest"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+	"github.com/iapmesh/iapmesh/testkit/nodetest"
 )
 
 func TestProxyAcknowledgesOnlyRevisionsSavedToDisk(t *testing.T) {

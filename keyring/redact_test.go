@@ -5,8 +5,8 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/iapmesh/iapmesh/internal/testkit/tier"
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/testkit/tier"
 )
 
 // leakedSecretPart returns the first 16 consecutive characters of the test vector's secret that appear in

@@ -67,8 +67,8 @@ func (s *Snapshot) GroupOfUserSecret(node, name string) string {
 	return GroupProxies
 }
 
-// SecretACME is the name prefix of the secrets that node/acme stores in the proxies and control recipient
-// groups. The rest of the name is a certmagic file name with colons in place of slashes, such as
+// SecretACME is the name prefix of the secrets that node/control/acme stores in the proxies and control
+// recipient groups. The rest of the name is a certmagic file name with colons in place of slashes, such as
 // certificates:<issuer>:<host>:<host>.crt.
 const SecretACME = "acme:"
 

@@ -3,12 +3,12 @@ package node
 import (
 	"context"
 
+	"github.com/iapmesh/iapmesh/cluster/fleet/removal"
 	"github.com/iapmesh/iapmesh/keyring"
-	"github.com/iapmesh/iapmesh/node/internal/admin/auditaccess"
-	"github.com/iapmesh/iapmesh/node/internal/fleet/removal"
-	"github.com/iapmesh/iapmesh/node/internal/leader/devicecrl"
-	"github.com/iapmesh/iapmesh/node/internal/signin/outbox"
-	"github.com/iapmesh/iapmesh/node/rotate"
+	"github.com/iapmesh/iapmesh/keyring/rotate"
+	"github.com/iapmesh/iapmesh/node/auditaccess"
+	"github.com/iapmesh/iapmesh/node/control/leader/devicecrl"
+	"github.com/iapmesh/iapmesh/node/signin/outbox"
 	"github.com/iapmesh/iapmesh/node/state"
 )
 

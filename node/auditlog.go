@@ -9,15 +9,15 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/audit/searchlog"
 	"github.com/iapmesh/iapmesh/audit/spool"
 	"github.com/iapmesh/iapmesh/cluster/leaderclient"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/auditaccess"
+	"github.com/iapmesh/iapmesh/node/checks/disk"
 	"github.com/iapmesh/iapmesh/node/identity"
-	"github.com/iapmesh/iapmesh/node/internal/admin/adminrefusals"
-	"github.com/iapmesh/iapmesh/node/internal/admin/auditaccess"
-	"github.com/iapmesh/iapmesh/node/internal/admin/searchlog"
-	"github.com/iapmesh/iapmesh/node/internal/checks/disk"
+	"github.com/iapmesh/iapmesh/node/signin/adminrefusals"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 

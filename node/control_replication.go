@@ -6,13 +6,13 @@ import (
 	"strings"
 	"time"
 
+	"github.com/iapmesh/iapmesh/cluster/fleet/report"
+	"github.com/iapmesh/iapmesh/cluster/followsource"
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/followsource"
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/catchup"
 	"github.com/iapmesh/iapmesh/node/control/provision"
-	"github.com/iapmesh/iapmesh/node/internal/fleet/catchup"
-	"github.com/iapmesh/iapmesh/node/internal/fleet/report"
 	"github.com/iapmesh/iapmesh/node/membership"
 	"github.com/iapmesh/iapmesh/node/state"
 )

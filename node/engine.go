@@ -17,13 +17,13 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/replica"
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/release/migrate"
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/checks/disk"
 	"github.com/iapmesh/iapmesh/node/control/rollout"
-	"github.com/iapmesh/iapmesh/node/internal/checks/disk"
-	"github.com/iapmesh/iapmesh/node/internal/fleet/floor"
+	"github.com/iapmesh/iapmesh/node/floor"
 	"github.com/iapmesh/iapmesh/node/membership"
 	"github.com/iapmesh/iapmesh/node/state"
+	"github.com/iapmesh/iapmesh/node/state/migrate"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 

@@ -5,8 +5,8 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/peer"
 	"github.com/iapmesh/iapmesh/internal/diag"
-	"github.com/iapmesh/iapmesh/internal/nat/entrance"
-	"github.com/iapmesh/iapmesh/internal/nat/reverse"
+	"github.com/iapmesh/iapmesh/node/proxy/nat/entrance"
+	"github.com/iapmesh/iapmesh/node/proxy/nat/reverse"
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 

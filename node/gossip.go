@@ -10,15 +10,14 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/iapmesh/iapmesh/cluster/callsource"
 	"github.com/iapmesh/iapmesh/cluster/gossip"
+	"github.com/iapmesh/iapmesh/cluster/health"
 	"github.com/iapmesh/iapmesh/cluster/peer"
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/denial"
-	"github.com/iapmesh/iapmesh/node/internal/admin/callsource"
-	"github.com/iapmesh/iapmesh/node/internal/fleet/denialfanout"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -275,10 +274,10 @@ func (g *gossiper) deny(raw []byte, source netip.Addr) (*iapmeshv1.DenyResponse,
 
 // serveDenial accepts a denial from an administrator, and sends it to the other nodes.
 func (g *gossiper) serveDenial(
-	ctx context.Context, denial *iapmeshv1.DenyRequest,
+	ctx context.Context, req *iapmeshv1.DenyRequest,
 ) (*iapmeshv1.DenyResponse, error) {
-	source := signerAddress(ctx, denial.Denial)
-	own, err := g.deny(denial.Denial, source)
+	source := signerAddress(ctx, req.Denial)
+	own, err := g.deny(req.Denial, source)
 	if err != nil {
 		return nil, err
 	}
@@ -294,12 +293,12 @@ func (g *gossiper) serveDenial(
 			return nil, err
 		}
 		defer conn.Close()
-		return iapmeshv1.NewRevocationServiceClient(conn).Deny(callsource.Forward(ctx, source), denial)
+		return iapmeshv1.NewRevocationServiceClient(conn).Deny(callsource.Forward(ctx, source), req)
 	}
 
-	denialfanout.Forward(ctx, own, g.views.Load().Keyring.TrustedNodes(), send)
+	denial.Forward(ctx, own, g.views.Load().Keyring.TrustedNodes(), send)
 
-	if denial.Confirm {
+	if req.Confirm {
 		own.PassedOn = nil
 	}
 	return own, nil

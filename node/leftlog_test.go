@@ -8,12 +8,12 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
-	"github.com/iapmesh/iapmesh/internal/testkit/scenario"
-	"github.com/iapmesh/iapmesh/internal/testkit/tier"
 	"github.com/iapmesh/iapmesh/node"
-	"github.com/iapmesh/iapmesh/node/nodetest"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/nodetest"
+	"github.com/iapmesh/iapmesh/testkit/scenario"
+	"github.com/iapmesh/iapmesh/testkit/tier"
 )
 
 // deletedWithRecords returns a stopped, deleted proxy whose spool holds a decision that no aggregator has

@@ -13,8 +13,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fileaccess"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
+	"github.com/iapmesh/iapmesh/node/checks/expiry"
 	"github.com/iapmesh/iapmesh/node/identity"
-	"github.com/iapmesh/iapmesh/node/internal/checks/expiry"
 )
 
 // pemFiles lists the certificate and key files that a node uses.

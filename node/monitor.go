@@ -13,21 +13,21 @@ import (
 
 	"google.golang.org/protobuf/types/known/timestamppb"
 
+	"github.com/iapmesh/iapmesh/audit/ship"
+	"github.com/iapmesh/iapmesh/cluster/health"
 	"github.com/iapmesh/iapmesh/cluster/peer"
-	"github.com/iapmesh/iapmesh/internal/auditlog/ship"
 	"github.com/iapmesh/iapmesh/internal/feature"
-	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
+	"github.com/iapmesh/iapmesh/node/checks/disk"
+	"github.com/iapmesh/iapmesh/node/control/review/coverage"
 	"github.com/iapmesh/iapmesh/node/control/secrets"
-	"github.com/iapmesh/iapmesh/node/internal/checks/disk"
-	"github.com/iapmesh/iapmesh/node/internal/checks/doctor"
-	"github.com/iapmesh/iapmesh/node/internal/config/certlist"
-	"github.com/iapmesh/iapmesh/node/internal/config/coverage"
-	"github.com/iapmesh/iapmesh/node/internal/signin/idpclient"
+	"github.com/iapmesh/iapmesh/node/doctor"
 	"github.com/iapmesh/iapmesh/node/proxy"
+	"github.com/iapmesh/iapmesh/node/signin/idpclient"
 	"github.com/iapmesh/iapmesh/node/state"
+	"github.com/iapmesh/iapmesh/node/state/certlist"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 

@@ -7,8 +7,8 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/clock"
+	"github.com/iapmesh/iapmesh/node/checks/disk"
 	"github.com/iapmesh/iapmesh/node/identity"
-	"github.com/iapmesh/iapmesh/node/internal/checks/disk"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 

@@ -15,14 +15,14 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/gossip"
 	"github.com/iapmesh/iapmesh/cluster/peer"
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/nat/entrance"
-	"github.com/iapmesh/iapmesh/internal/nat/reverse"
 	"github.com/iapmesh/iapmesh/keyring"
-	"github.com/iapmesh/iapmesh/node/internal/fleet/links"
-	"github.com/iapmesh/iapmesh/node/internal/leader/reachability"
-	"github.com/iapmesh/iapmesh/node/internal/leader/statusrelay"
-	"github.com/iapmesh/iapmesh/node/internal/proxying/drain"
-	"github.com/iapmesh/iapmesh/node/upstream"
+	"github.com/iapmesh/iapmesh/node/checks/links"
+	"github.com/iapmesh/iapmesh/node/control/leader/reachability"
+	"github.com/iapmesh/iapmesh/node/control/leader/statusrelay"
+	"github.com/iapmesh/iapmesh/node/proxy/drain"
+	"github.com/iapmesh/iapmesh/node/proxy/nat/entrance"
+	"github.com/iapmesh/iapmesh/node/proxy/nat/reverse"
+	"github.com/iapmesh/iapmesh/node/proxy/upstream"
 )
 
 // meshNetwork accepts connections from other nodes on the mesh port, and opens connections to them.

@@ -13,14 +13,14 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/audit/collect"
+	"github.com/iapmesh/iapmesh/cluster/profile"
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/profile"
-	"github.com/iapmesh/iapmesh/internal/testkit/buckettest"
-	"github.com/iapmesh/iapmesh/internal/testkit/certtest"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node"
 	"github.com/iapmesh/iapmesh/node/proxy"
 	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/testkit/buckettest"
+	"github.com/iapmesh/iapmesh/testkit/certtest"
 )
 
 func TestCheckReportsUnusableBucketCredentialAndCAFiles(t *testing.T) {

@@ -5,8 +5,8 @@ import (
 	"path/filepath"
 	"testing"
 
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 func TestSelfCheckRereadsJoinKeyOnlyFromOriginalSource(t *testing.T) {

@@ -6,7 +6,7 @@ cd "$(dirname "$0")/.."
 linter=$1 provider=./cmd/terraform-provider-iapmesh ingress=./cmd/iapmesh-ingress
 
 changed=$(tools/changed.sh "${2:-}")
-linted=() tested=(./internal/repocheck ./docs) skipped=() in_provider=false in_ingress=false
+linted=() tested=(./testkit/repocheck ./docs) skipped=() in_provider=false in_ingress=false
 for dir in $changed; do
 	case $dir in
 	"$provider" | "$provider"/*)

@@ -6,8 +6,8 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/iapmesh/iapmesh/audit/auditfacts"
 	"github.com/iapmesh/iapmesh/audit/internal/index"
-	"github.com/iapmesh/iapmesh/internal/auditfacts"
 )
 
 // maxAccounts limits the number of subjects per email address. Only a compromised node reports that many.

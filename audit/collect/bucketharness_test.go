@@ -14,9 +14,9 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/audit/internal/objects"
-	"github.com/iapmesh/iapmesh/internal/testkit/buckettest"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+	"github.com/iapmesh/iapmesh/testkit/buckettest"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 // bucketFixture holds a bucket, the clock of the aggregators that share it, and the audit log of one node.

@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/audit/collect"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 // TestBucketAndDiskRecordsCanBeQueriedWithDuckDB runs the SQL examples in docs/audit-log.md. It is part of `make

@@ -9,8 +9,8 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/audit/auditfacts"
 	"github.com/iapmesh/iapmesh/audit/internal/index"
-	"github.com/iapmesh/iapmesh/internal/auditfacts"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 

@@ -1,5 +1,5 @@
 // Package collect implements the aggregator, which verifies and stores the audit logs of all nodes, answers
-// queries, and exports records. The node's shipper and the independent verifier are in internal/auditlog.
+// queries, and exports records. The node's shipper and the independent verifier are in ship and verify.
 //
 // The aggregator stores frames exactly as they arrive, and only together with a checkpoint that proves them.
 // It acknowledges them once they are on disk. If the connection breaks before that, the node resends the

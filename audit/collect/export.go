@@ -14,7 +14,6 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/iapmesh/iapmesh/internal/atomicfile"
-	"github.com/iapmesh/iapmesh/internal/auditlog/rejections"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/retrylog"
 	"github.com/iapmesh/iapmesh/internal/wait"
@@ -358,7 +357,7 @@ func (e *Exporter) deliver(ctx context.Context, batch []Entry, read []*exportedR
 // Otherwise the receiver is at fault, and all records wait.
 func (e *Exporter) sendBatch(ctx context.Context, entries []Entry) error {
 	rejected := 0
-	err := e.send(rejections.Count(ctx, &rejected), entries)
+	err := e.send(CountRejections(ctx, &rejected), entries)
 	switch half := len(entries) / 2; {
 	case err == nil:
 		e.refused.Add(float64(rejected))

@@ -10,8 +10,8 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/audit/collect"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/internal/wait"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 type sendFunc = func(context.Context, []collect.Entry) error

@@ -11,7 +11,7 @@ import (
 	"strconv"
 
 	"github.com/iapmesh/iapmesh/audit"
-	"github.com/iapmesh/iapmesh/internal/auditlog/verify"
+	"github.com/iapmesh/iapmesh/audit/verify"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )

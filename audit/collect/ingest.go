@@ -5,7 +5,7 @@ import (
 	"io"
 
 	"github.com/iapmesh/iapmesh/audit"
-	"github.com/iapmesh/iapmesh/internal/auditlog/ship"
+	"github.com/iapmesh/iapmesh/audit/ship"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )

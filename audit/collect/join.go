@@ -5,8 +5,8 @@ import (
 	"sort"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/audit/auditfacts"
 	"github.com/iapmesh/iapmesh/audit/internal/index"
-	"github.com/iapmesh/iapmesh/internal/auditfacts"
 )
 
 // maxJoinedBlocks is the number of blocks that a decisionJoiner caches. Most decisions are in the same block

@@ -12,7 +12,7 @@ import (
 	"strings"
 
 	"github.com/iapmesh/iapmesh/audit"
-	"github.com/iapmesh/iapmesh/internal/auditlog/verify"
+	"github.com/iapmesh/iapmesh/audit/verify"
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 

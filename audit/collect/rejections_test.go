@@ -7,9 +7,8 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/iapmesh/iapmesh/audit/collect"
-	"github.com/iapmesh/iapmesh/internal/auditlog/rejections"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
-	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
+	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 func TestExportCountsRecordsDroppedFromAnAcceptedBatch(t *testing.T) {
@@ -24,7 +23,7 @@ func TestExportCountsRecordsDroppedFromAnAcceptedBatch(t *testing.T) {
 
 	registry := prometheus.NewRegistry()
 	export(t, openWith(t, dir, registry), func(ctx context.Context, _ []collect.Entry) error {
-		rejections.Report(ctx, 3)
+		collect.ReportRejections(ctx, 3)
 		return nil
 	})
 

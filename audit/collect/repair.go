@@ -13,8 +13,8 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/audit/verify"
 	"github.com/iapmesh/iapmesh/internal/atomicfile"
-	"github.com/iapmesh/iapmesh/internal/auditlog/verify"
 )
 
 // Segments are never rewritten, because readers and exports remember offsets. A repair stores the segment's

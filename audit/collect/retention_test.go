@@ -16,8 +16,8 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/internal/clock"
-	"github.com/iapmesh/iapmesh/internal/testkit/clocktest"
-	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
+	"github.com/iapmesh/iapmesh/testkit/clocktest"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 const day = 24 * time.Hour

@@ -10,9 +10,9 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/audit/auditfacts"
 	"github.com/iapmesh/iapmesh/audit/internal/index"
 	"github.com/iapmesh/iapmesh/audit/internal/objects"
-	"github.com/iapmesh/iapmesh/internal/auditfacts"
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 

@@ -17,7 +17,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/audit/internal/objects"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 // fullDiskStore fails with ENOSPC for every object whose name ends with suffix.

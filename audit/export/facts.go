@@ -2,7 +2,7 @@ package export
 
 import (
 	"github.com/iapmesh/iapmesh/audit"
-	"github.com/iapmesh/iapmesh/internal/auditfacts"
+	"github.com/iapmesh/iapmesh/audit/auditfacts"
 )
 
 // factsOf returns the facts that every export format reports about a record. The claims of a forged record

@@ -11,9 +11,8 @@ import (
 	"strconv"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/audit/auditfacts"
 	"github.com/iapmesh/iapmesh/audit/collect"
-	"github.com/iapmesh/iapmesh/internal/auditfacts"
-	"github.com/iapmesh/iapmesh/internal/auditlog/rejections"
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
@@ -148,7 +147,7 @@ func reportRejected(logger *slog.Logger, name string) func(context.Context, *rep
 
 		if n, err := response.PartialSuccess.Rejected.Int64(); err == nil && n > 0 {
 			n = min(n, int64(len(a.sent)))
-			rejections.Report(ctx, int(n))
+			collect.ReportRejections(ctx, int(n))
 			logger.Error("the export receiver rejected audit records; they were skipped", "export", name,
 				"records", n, "reason", a.explain(response.PartialSuccess.Message))
 		}

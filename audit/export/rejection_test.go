@@ -11,7 +11,6 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/audit/export"
-	"github.com/iapmesh/iapmesh/internal/auditlog/rejections"
 )
 
 func TestExportErrorIncludesReceiversExplanation(t *testing.T) {
@@ -94,7 +93,7 @@ func TestOTLPPartialSuccessIsReported(t *testing.T) {
 		r := newReceiver(t, func(w http.ResponseWriter, _ *http.Request, _ string) { _, _ = io.WriteString(w, answer) })
 
 		got := 0
-		ctx := rejections.Count(t.Context(), &got)
+		ctx := collect.CountRejections(t.Context(), &got)
 		if err := r.otlp(slog.New(slog.DiscardHandler))(ctx, samples()); err != nil || got != want {
 			t.Errorf("response %s: counted %d rejected records, error %v; want %d", answer, got, err, want)
 		}

@@ -8,8 +8,8 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/audit/spool"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
-	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
+	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // smallDisk mounts a small file system, and returns the configuration of a two-segment spool on it. Calling

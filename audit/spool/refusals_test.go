@@ -10,8 +10,8 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/audit/auditfacts"
 	"github.com/iapmesh/iapmesh/audit/spool"
-	"github.com/iapmesh/iapmesh/internal/auditfacts"
 )
 
 func TestRefusalsAreCountedPerSource(t *testing.T) {

@@ -7,7 +7,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
 
-	"github.com/iapmesh/iapmesh/internal/testkit/txntest"
+	"github.com/iapmesh/iapmesh/testkit/txntest"
 )
 
 // withoutPrevKV is a stream whose watch events lack their previous values.

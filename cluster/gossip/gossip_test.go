@@ -21,8 +21,8 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/gossip"
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // patience is the timeout for every wait. A passing test never reaches it.

@@ -7,8 +7,8 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/cluster/gossip"
-	"github.com/iapmesh/iapmesh/internal/testkit/loopback"
-	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
+	"github.com/iapmesh/iapmesh/testkit/loopback"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // If the DNS name that a running node advertises resolves to a new address, the other members must switch

@@ -6,8 +6,8 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/cluster/gossip"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
-	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
+	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // lossyConn drops every outgoing packet.

@@ -9,8 +9,8 @@ import (
 	"google.golang.org/grpc"
 	grpcpeer "google.golang.org/grpc/peer"
 
+	"github.com/iapmesh/iapmesh/cluster/rpctable"
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/rpctable"
 )
 
 // entranceProtocols lists the protocols that a node accepts through the entrance. rpctable defines which

@@ -19,8 +19,8 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/peer"
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // service is a gRPC server on some of a port's protocols. It records the identity of the last caller.

@@ -6,8 +6,8 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/cluster/peer"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 func TestDialerReportsNetworkOutcomesButNotCanceledDials(t *testing.T) {

@@ -7,8 +7,8 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/iapmesh/iapmesh/cluster/raftstore"
-	"github.com/iapmesh/iapmesh/internal/testkit/txntest"
-	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
+	"github.com/iapmesh/iapmesh/testkit/txntest"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // The third member is added while the second is cut off, and then the leader fails. The second member must

@@ -13,8 +13,8 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/raftstore"
 	"github.com/iapmesh/iapmesh/cluster/store"
-	"github.com/iapmesh/iapmesh/internal/testkit/txntest"
-	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
+	"github.com/iapmesh/iapmesh/testkit/txntest"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // peerCheckGroup is a group of three whose members check with their peers before they take part in Raft.

@@ -13,11 +13,11 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/cluster/store"
-	"github.com/iapmesh/iapmesh/internal/testkit/txntest"
+	"github.com/iapmesh/iapmesh/testkit/txntest"
 )
 
 // The number of signed-in users, and the size of each user's record: a sign-in with ten groups and a
-// refresh token of 300 bytes. BenchmarkRenew in node/signins reports that size.
+// refresh token of 300 bytes. BenchmarkRenew in node/signin/signins reports that size.
 const (
 	signedIn   = 100_000
 	signInSize = 630

@@ -18,7 +18,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/raftstore"
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/testkit/txntest"
+	"github.com/iapmesh/iapmesh/testkit/txntest"
 )
 
 // crashCopy copies the files of m as they are now, which is what kill -9 would leave. It returns a

@@ -7,7 +7,7 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/cluster/raftstore"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 func TestOpenReportsTruncatedLogMetadata(t *testing.T) {

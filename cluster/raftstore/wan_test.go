@@ -12,8 +12,8 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/raftstore"
 	"github.com/iapmesh/iapmesh/cluster/store"
-	"github.com/iapmesh/iapmesh/internal/testkit/txntest"
-	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
+	"github.com/iapmesh/iapmesh/testkit/txntest"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // wan is a Raft group on an in-memory network with a fixed round trip. It runs in a synctest bubble, so the

@@ -7,7 +7,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/replica"
 	"github.com/iapmesh/iapmesh/cluster/store"
-	"github.com/iapmesh/iapmesh/internal/testkit/txntest"
+	"github.com/iapmesh/iapmesh/testkit/txntest"
 )
 
 // BenchmarkVisible measures the time from the engine's acknowledgement of a commit until the replica serves

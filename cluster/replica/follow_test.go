@@ -16,9 +16,9 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/replica"
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/testkit/txntest"
-	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+	"github.com/iapmesh/iapmesh/testkit/txntest"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // groupScope makes secret/x/… visible to the nodes that the entry recipient-group/x names, as a control

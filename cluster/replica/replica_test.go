@@ -6,7 +6,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/replica"
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/cluster/storetest"
-	"github.com/iapmesh/iapmesh/internal/testkit/txntest"
+	"github.com/iapmesh/iapmesh/testkit/txntest"
 )
 
 func TestReplicaPassesConformanceSuite(t *testing.T) {

@@ -17,10 +17,10 @@ import (
 	"k8s.io/client-go/rest"
 	"k8s.io/client-go/tools/clientcmd"
 
+	"github.com/iapmesh/iapmesh/cmd/internal/userclient"
 	"github.com/iapmesh/iapmesh/internal/secretpath"
 	"github.com/iapmesh/iapmesh/internal/text/names"
 	"github.com/iapmesh/iapmesh/internal/text/pemtext"
-	"github.com/iapmesh/iapmesh/node/userclient"
 )
 
 const usage = `Publish a cluster's Ingresses as routes of an iapmesh mesh.

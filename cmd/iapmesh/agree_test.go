@@ -16,11 +16,11 @@ import (
 
 	"google.golang.org/protobuf/encoding/protojson"
 
-	"github.com/iapmesh/iapmesh/internal/testkit/tier"
 	"github.com/iapmesh/iapmesh/node/access"
-	"github.com/iapmesh/iapmesh/node/nodetest"
 	"github.com/iapmesh/iapmesh/policy"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+	"github.com/iapmesh/iapmesh/testkit/nodetest"
+	"github.com/iapmesh/iapmesh/testkit/tier"
 )
 
 func pick(r *rand.Rand, of ...string) string { return of[r.IntN(len(of))] }

@@ -10,8 +10,8 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/testkit/tier"
 	v1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+	"github.com/iapmesh/iapmesh/testkit/tier"
 )
 
 // busyLeader is the leader of a large mesh, in which proxy px-1 has just fallen behind.

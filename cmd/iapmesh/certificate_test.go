@@ -9,10 +9,10 @@ import (
 	"testing"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/testkit/certtest"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
-	"github.com/iapmesh/iapmesh/internal/testkit/tier"
-	"github.com/iapmesh/iapmesh/node/nodetest"
+	"github.com/iapmesh/iapmesh/testkit/certtest"
+	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/nodetest"
+	"github.com/iapmesh/iapmesh/testkit/tier"
 )
 
 func TestStatusWarnsOfAnExpiredCertificateFile(t *testing.T) {

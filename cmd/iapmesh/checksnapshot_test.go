@@ -6,9 +6,9 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/internal/revision"
-	"github.com/iapmesh/iapmesh/internal/snapshotfile"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring/seal"
+	"github.com/iapmesh/iapmesh/node/control/restore/snapshotfile"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 func TestCheckFailsForAnIntactSnapshotThatCannotBeRestored(t *testing.T) {

@@ -9,8 +9,8 @@ import (
 
 	"github.com/rogpeppe/go-internal/testscript"
 
-	"github.com/iapmesh/iapmesh/internal/testkit/platformtest"
-	"github.com/iapmesh/iapmesh/internal/testkit/tier"
+	"github.com/iapmesh/iapmesh/testkit/platformtest"
+	"github.com/iapmesh/iapmesh/testkit/tier"
 )
 
 // TestTokenBoundKeyCommandsPassCLIScripts runs the scripts in testdata/token with two extra commands. "token FILE

@@ -5,8 +5,8 @@ import (
 	"net/http"
 	"testing"
 
-	"github.com/iapmesh/iapmesh/internal/testkit/tier"
-	"github.com/iapmesh/iapmesh/node/nodetest"
+	"github.com/iapmesh/iapmesh/testkit/nodetest"
+	"github.com/iapmesh/iapmesh/testkit/tier"
 )
 
 func TestExplainAndDiffAccountForDefaultMCPEndpoints(t *testing.T) {

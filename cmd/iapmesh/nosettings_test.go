@@ -8,7 +8,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/admincmd"
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 // A new command or object type must be added to testdata/nosettings.txtar, unless it belongs in one of these

@@ -3,7 +3,7 @@ package main
 import (
 	"strings"
 
-	"github.com/iapmesh/iapmesh/node/nodetest"
+	"github.com/iapmesh/iapmesh/testkit/nodetest"
 )
 
 func groupOutages() []outage {

@@ -4,8 +4,8 @@ import (
 	"regexp"
 	"testing"
 
-	"github.com/iapmesh/iapmesh/internal/testkit/tier"
-	"github.com/iapmesh/iapmesh/node/nodetest"
+	"github.com/iapmesh/iapmesh/testkit/nodetest"
+	"github.com/iapmesh/iapmesh/testkit/tier"
 )
 
 func TestRemovalThatMakesPathPublicNeedsAllowPublic(t *testing.T) {

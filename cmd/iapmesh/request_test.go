@@ -10,7 +10,7 @@ import (
 
 	"github.com/rogpeppe/go-internal/testscript"
 
-	"github.com/iapmesh/iapmesh/internal/dev"
+	"github.com/iapmesh/iapmesh/dev"
 )
 
 var waitingRequest = regexp.MustCompile(`href="(https://[^"]*/requests/\w+)"`)

@@ -6,11 +6,11 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/iapmesh/iapmesh/internal/testkit/adminlogin"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
-	"github.com/iapmesh/iapmesh/internal/testkit/tier"
-	"github.com/iapmesh/iapmesh/node/nodetest"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+	"github.com/iapmesh/iapmesh/testkit/adminlogin"
+	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/nodetest"
+	"github.com/iapmesh/iapmesh/testkit/tier"
 )
 
 const confirmedByEdge = "confirmed directly, but not yet to the leader: edge-1"

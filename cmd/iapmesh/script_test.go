@@ -25,8 +25,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
-	"github.com/iapmesh/iapmesh/internal/testkit/certtest"
-	"github.com/iapmesh/iapmesh/internal/testkit/tier"
+	"github.com/iapmesh/iapmesh/testkit/certtest"
+	"github.com/iapmesh/iapmesh/testkit/tier"
 )
 
 func TestMain(m *testing.M) {
@@ -123,7 +123,7 @@ var assignedAddresses sync.Map
 
 // addresses is the command "addresses NAME…": it sets each variable to a free loopback address. The ports
 // are below Linux's ephemeral range, where an outgoing connection could take one before the node listens.
-// They also avoid the ports of tests that run at the same time (node/nodetest/ports.go).
+// They also avoid the ports of tests that run at the same time (testkit/nodetest/ports.go).
 func addresses(ts *testscript.TestScript, _ bool, names []string) {
 	for _, name := range names {
 		for {

@@ -11,8 +11,8 @@ import (
 	"github.com/hashicorp/terraform-plugin-go/tftypes"
 	"golang.org/x/text/unicode/norm"
 
-	"github.com/iapmesh/iapmesh/internal/headersecret"
 	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/resource/headersecret"
 )
 
 // The resources attribute of an iapmesh_config has one object for each document, so that Terraform shows

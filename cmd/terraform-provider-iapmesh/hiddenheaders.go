@@ -5,7 +5,7 @@ import (
 
 	"github.com/hashicorp/terraform-plugin-go/tftypes"
 
-	"github.com/iapmesh/iapmesh/internal/headersecret"
+	"github.com/iapmesh/iapmesh/node/resource/headersecret"
 )
 
 // withPriorHeaders replaces each placeholder in a refreshed resource's request_headers with the header's

@@ -4,8 +4,8 @@ import (
 	"fmt"
 	"testing"
 
-	"github.com/iapmesh/iapmesh/internal/headersecret"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/node/resource/headersecret"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 func TestRefreshTreatsPlaceholderAsUnchanged(t *testing.T) {

@@ -4,8 +4,8 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 func storedOf(text string, owners map[string]string) *stored {

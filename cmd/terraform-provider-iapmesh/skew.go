@@ -4,7 +4,7 @@ import (
 	"bytes"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/release/skew"
+	"github.com/iapmesh/iapmesh/node/resource/skew"
 )
 
 // unreadable is a stored resource that is too new for this provider.

@@ -3,7 +3,7 @@ package main
 import (
 	"testing"
 
-	"github.com/iapmesh/iapmesh/internal/release/skew"
+	"github.com/iapmesh/iapmesh/node/resource/skew"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 

@@ -11,8 +11,8 @@ import (
 	"github.com/hashicorp/terraform-plugin-go/tfprotov6"
 	"github.com/hashicorp/terraform-plugin-go/tftypes"
 
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/internal/version"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 // stateFile is the part of a Terraform state file that belongs to the provider. The files in testdata were

@@ -14,10 +14,10 @@ import (
 	"testing"
 	"time"
 
+	"github.com/iapmesh/iapmesh/dev/ca"
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
-	"github.com/iapmesh/iapmesh/internal/dev/ca"
-	"github.com/iapmesh/iapmesh/internal/testkit/hosts"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/hosts"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 const (

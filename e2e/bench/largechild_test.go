@@ -10,8 +10,8 @@ import (
 	"os"
 	"runtime/pprof"
 
-	"github.com/iapmesh/iapmesh/internal/testkit/hollow"
 	"github.com/iapmesh/iapmesh/node"
+	"github.com/iapmesh/iapmesh/testkit/hollow"
 )
 
 // childAddress names the environment variable that makes this test binary run as a child process of a

@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
-	"github.com/iapmesh/iapmesh/internal/testkit/hollow"
+	"github.com/iapmesh/iapmesh/testkit/hollow"
 )
 
 // meshCost is the resources that a largeMesh used during one measurement.

@@ -8,9 +8,9 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/iapmesh/iapmesh/dev"
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
-	"github.com/iapmesh/iapmesh/internal/dev"
-	"github.com/iapmesh/iapmesh/internal/testkit/hollow"
+	"github.com/iapmesh/iapmesh/testkit/hollow"
 )
 
 // joinOne joins one more hollow node to the first region, while all other nodes are following the state.

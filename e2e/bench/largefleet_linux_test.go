@@ -6,7 +6,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/testkit/hollow"
+	"github.com/iapmesh/iapmesh/testkit/hollow"
 )
 
 // This file has the operations that affect every node of a large mesh.

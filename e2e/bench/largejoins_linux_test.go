@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
-	"github.com/iapmesh/iapmesh/internal/testkit/hollow"
+	"github.com/iapmesh/iapmesh/testkit/hollow"
 )
 
 // behindGateway is how many nodes join from one address.

@@ -15,9 +15,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/iapmesh/iapmesh/dev"
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
-	"github.com/iapmesh/iapmesh/internal/dev"
-	"github.com/iapmesh/iapmesh/internal/testkit/hollow"
+	"github.com/iapmesh/iapmesh/testkit/hollow"
 )
 
 // TestLargeMeshSites implements `make bench-mesh NODES=3000 SITES=2000`. It adds dial_out proxies (sites)

@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 // startTunnels opens a tunnel across regions in each node's mesh. Each returned peer stands for the near proxy,

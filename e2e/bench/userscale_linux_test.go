@@ -16,10 +16,10 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/dev"
+	"github.com/iapmesh/iapmesh/dev/mdm"
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
-	"github.com/iapmesh/iapmesh/internal/dev"
-	"github.com/iapmesh/iapmesh/internal/dev/mdm"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 const (

@@ -22,8 +22,8 @@ import (
 	"github.com/letsencrypt/pebble/v2/va"
 	"github.com/letsencrypt/pebble/v2/wfe"
 
+	"github.com/iapmesh/iapmesh/dev"
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
-	"github.com/iapmesh/iapmesh/internal/dev"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -201,7 +201,7 @@ func (c *cloud) awaitHealthyMesh() (ids map[string]string) {
 }
 
 // servesUsers runs an application and an ACME CA, configures the mesh to use them, and waits until all
-// proxies have a certificate. The CA accepts every challenge without checking it; node/acme tests the
+// proxies have a certificate. The CA accepts every challenge without checking it; node/control/acme tests the
 // challenges.
 func (c *cloud) servesUsers() dev.Config {
 	c.t.Helper()

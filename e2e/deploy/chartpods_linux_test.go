@@ -8,9 +8,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/iapmesh/iapmesh/dev"
+	"github.com/iapmesh/iapmesh/dev/ca"
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
-	"github.com/iapmesh/iapmesh/internal/dev"
-	"github.com/iapmesh/iapmesh/internal/dev/ca"
 )
 
 // TestReleaseChartRunsAndUpgradesWithoutFailedRequests runs the commands of the chart's README on a real Kubernetes cluster. Once the first

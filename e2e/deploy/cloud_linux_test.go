@@ -30,9 +30,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/iapmesh/iapmesh/dev/ca"
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
-	"github.com/iapmesh/iapmesh/internal/dev/ca"
-	"github.com/iapmesh/iapmesh/internal/testkit/hosts"
+	"github.com/iapmesh/iapmesh/testkit/hosts"
 )
 
 // machineWithin is the timeout for simulated machines. It is long, because they all share this machine's

@@ -9,9 +9,9 @@ import (
 	"sync"
 	"testing"
 
+	"github.com/iapmesh/iapmesh/dev"
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
-	"github.com/iapmesh/iapmesh/internal/dev"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 // TestIngressControllerSyncsRoutesFromRealAPIServer runs the controller against a real API server and mesh, under the chart's RBAC rules.

@@ -7,7 +7,7 @@ import (
 	"strings"
 
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 // These scenarios of TestIngressControllerSyncsRoutesFromRealAPIServer cover migrating existing Ingresses, identity providers and

@@ -16,8 +16,8 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 // These scenarios of TestIngressControllerSyncsRoutesFromRealAPIServer count writes or disrupt shared processes, so they run one at a time.

@@ -16,12 +16,12 @@ import (
 	"testing"
 	"time"
 
+	"github.com/iapmesh/iapmesh/dev"
+	"github.com/iapmesh/iapmesh/dev/app"
+	"github.com/iapmesh/iapmesh/dev/ca"
+	"github.com/iapmesh/iapmesh/dev/idp"
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
-	"github.com/iapmesh/iapmesh/internal/dev"
-	"github.com/iapmesh/iapmesh/internal/dev/app"
-	"github.com/iapmesh/iapmesh/internal/dev/ca"
-	"github.com/iapmesh/iapmesh/internal/dev/idp"
-	"github.com/iapmesh/iapmesh/internal/testkit/hosts"
+	"github.com/iapmesh/iapmesh/testkit/hosts"
 )
 
 // maxTimeToSignIn is the longest that it may take from the first command in docs/install.md until a user is

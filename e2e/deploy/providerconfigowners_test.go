@@ -15,9 +15,9 @@ import (
 	"syscall"
 	"testing"
 
+	"github.com/iapmesh/iapmesh/cluster/profile"
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
-	"github.com/iapmesh/iapmesh/internal/profile"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 // otherState returns a copy of the Terraform runner that has a new directory, and therefore an empty state.

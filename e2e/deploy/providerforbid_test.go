@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 // TestTerraformNeverExposesForbiddenPathDuringApply requests a forbidden path continuously while the manual's MFA

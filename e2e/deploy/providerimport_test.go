@@ -7,8 +7,8 @@ import (
 
 	"github.com/iapmesh/iapmesh/client"
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 // filesToImport defines a resource of a kind with optional attributes, one of a kind without any, and a

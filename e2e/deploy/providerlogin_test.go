@@ -11,12 +11,12 @@ import (
 	"testing"
 	"time"
 
+	"github.com/iapmesh/iapmesh/cluster/profile"
+	"github.com/iapmesh/iapmesh/dev/ca"
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
-	"github.com/iapmesh/iapmesh/internal/dev/ca"
-	"github.com/iapmesh/iapmesh/internal/profile"
-	"github.com/iapmesh/iapmesh/internal/testkit/certtest"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
-	"github.com/iapmesh/iapmesh/internal/testkit/platformtest"
+	"github.com/iapmesh/iapmesh/testkit/certtest"
+	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/platformtest"
 )
 
 const ciResources = `kind: Settings

@@ -4,9 +4,9 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/iapmesh/iapmesh/cluster/profile"
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
-	"github.com/iapmesh/iapmesh/internal/profile"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 func TestTerraformConfigDeletionProtectionRefusesUnconfirmedDestroy(t *testing.T) {

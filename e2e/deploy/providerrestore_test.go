@@ -10,8 +10,8 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 // failedDeletionFixture is for tests in which Terraform fails to delete a resource. Its routes are paths on

@@ -8,7 +8,7 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 // handedOverKey stands in for the provider's example of an ephemeral provisioning key, which cannot run

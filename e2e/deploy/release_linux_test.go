@@ -12,8 +12,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/iapmesh/iapmesh/dev/ca"
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
-	"github.com/iapmesh/iapmesh/internal/dev/ca"
 )
 
 const releasedNode = `

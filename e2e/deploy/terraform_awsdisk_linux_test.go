@@ -9,7 +9,7 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 // TestReleaseGrowsAWSControlDisk runs the part of a control node's start script that mounts the disk. It

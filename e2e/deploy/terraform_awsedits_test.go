@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 // awsEdit changes one input of the mesh in testdata/aws-edits.tf, and says what the plan must do. The

@@ -22,8 +22,8 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
-	"github.com/iapmesh/iapmesh/internal/testkit/hosts"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/hosts"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 // motoAccount runs Terraform with the real AWS provider against Moto, an AWS emulator, and records the API

@@ -24,8 +24,8 @@ import (
 	"golang.org/x/crypto/ssh"
 
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
-	"github.com/iapmesh/iapmesh/internal/testkit/hosts"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/hosts"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 const cloudClientSecret = "secret-of-the-client"

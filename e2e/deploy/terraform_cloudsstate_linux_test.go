@@ -7,7 +7,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 // cloudDeployment describes the resources that a cloud's file has created, in a form that is the same for

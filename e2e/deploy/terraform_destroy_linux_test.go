@@ -16,7 +16,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 const oneLocalNode = `TF_VAR_nodes={a = {region = "eu", port = 28400}}`
@@ -131,7 +131,7 @@ func TestLocalModuleDestroysDeploymentCreatedByRelease05(t *testing.T) {
 // archives.
 func TestLocalModuleDeletesAllNodeFiles(t *testing.T) {
 	t.Parallel()
-	samples := must.Get(filepath.Glob("../internal/release/migrate/testdata/*.zip"))
+	samples := must.Get(filepath.Glob("../node/state/migrate/testdata/*.zip"))
 	sample := must.Get(zip.OpenReader(samples[len(samples)-1]))
 	defer sample.Close()
 

@@ -16,11 +16,11 @@ import (
 
 	"google.golang.org/protobuf/encoding/protojson"
 
+	"github.com/iapmesh/iapmesh/dev"
+	"github.com/iapmesh/iapmesh/dev/idp"
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
-	"github.com/iapmesh/iapmesh/internal/dev"
-	"github.com/iapmesh/iapmesh/internal/dev/idp"
-	"github.com/iapmesh/iapmesh/internal/testkit/hosts"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+	"github.com/iapmesh/iapmesh/testkit/hosts"
 )
 
 const hybridExample = "deploy/terraform/examples/hybrid"

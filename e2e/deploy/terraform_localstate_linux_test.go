@@ -7,8 +7,8 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/internal/version"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 // localStateOf returns the file with a state that a release's local module wrote. Never change such a file.

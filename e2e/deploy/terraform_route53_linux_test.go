@@ -7,7 +7,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 // loggingAWSCLI is a fake AWS CLI that logs each call on one line. Its options are documented at

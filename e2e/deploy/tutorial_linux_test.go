@@ -16,8 +16,8 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
-	"github.com/iapmesh/iapmesh/internal/testkit/hosts"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/hosts"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 // tutorialStep matches a block of commands and its output, if any. The HTML comment "retry" marks read-only

@@ -8,10 +8,10 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/audit"
-	"github.com/iapmesh/iapmesh/internal/action"
-	"github.com/iapmesh/iapmesh/internal/auditfacts"
-	"github.com/iapmesh/iapmesh/internal/testkit/auditnames"
+	"github.com/iapmesh/iapmesh/audit/action"
+	"github.com/iapmesh/iapmesh/audit/auditfacts"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+	"github.com/iapmesh/iapmesh/testkit/auditnames"
 )
 
 // exemptions maps a reason to the space-separated names that the scenario does not cover for that reason.

@@ -12,8 +12,8 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 // readers returns, for each export, a function that decodes what the export has delivered.

@@ -12,7 +12,7 @@ package auditscenario_test
 import (
 	"testing"
 
-	"github.com/iapmesh/iapmesh/internal/testkit/tier"
+	"github.com/iapmesh/iapmesh/testkit/tier"
 )
 
 func TestMain(m *testing.M) {

@@ -5,9 +5,9 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/iapmesh/iapmesh/internal/testkit/scenario"
-	"github.com/iapmesh/iapmesh/node/nodetest"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+	"github.com/iapmesh/iapmesh/testkit/nodetest"
+	"github.com/iapmesh/iapmesh/testkit/scenario"
 )
 
 func TestAuditLogOfProxyHasEveryDecisionAndVerifies(t *testing.T) {

@@ -6,7 +6,7 @@ package core_test
 import (
 	"testing"
 
-	"github.com/iapmesh/iapmesh/internal/testkit/tier"
+	"github.com/iapmesh/iapmesh/testkit/tier"
 )
 
 func TestMain(m *testing.M) {

@@ -4,7 +4,7 @@ import (
 	"net/http"
 	"testing"
 
-	"github.com/iapmesh/iapmesh/node/nodetest"
+	"github.com/iapmesh/iapmesh/testkit/nodetest"
 )
 
 func TestRevocationReachesPartitionedRegionAfterHeal(t *testing.T) {

@@ -5,8 +5,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/iapmesh/iapmesh/node/nodetest"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+	"github.com/iapmesh/iapmesh/testkit/nodetest"
 )
 
 func TestSessionFromOneSignInIsValidInEveryRegion(t *testing.T) {

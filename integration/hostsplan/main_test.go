@@ -10,7 +10,7 @@ import (
 
 	"google.golang.org/protobuf/encoding/protojson"
 
-	"github.com/iapmesh/iapmesh/internal/disruption"
+	"github.com/iapmesh/iapmesh/node/checks/disruption"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 

@@ -4,8 +4,8 @@ import (
 	"fmt"
 	"testing"
 
-	"github.com/iapmesh/iapmesh/internal/testkit/tier"
 	"github.com/iapmesh/iapmesh/node/control"
+	"github.com/iapmesh/iapmesh/testkit/tier"
 )
 
 // withControlNodes returns a mesh with the voters c1, c2 and so on, and the proxy p.

@@ -5,8 +5,8 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/iapmesh/iapmesh/internal/testkit/tier"
 	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/testkit/tier"
 )
 
 var siteHosts = []string{"a control aggregator", "p proxy", "s1 proxy", "s2 proxy"}

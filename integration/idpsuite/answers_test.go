@@ -10,8 +10,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/iapmesh/iapmesh/node/nodetest"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+	"github.com/iapmesh/iapmesh/testkit/nodetest"
 )
 
 // variant returns a renamed copy of p with change applied.

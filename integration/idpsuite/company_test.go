@@ -18,13 +18,13 @@ import (
 
 	"google.golang.org/grpc"
 
-	"github.com/iapmesh/iapmesh/internal/dev"
-	adminprofile "github.com/iapmesh/iapmesh/internal/profile"
-	"github.com/iapmesh/iapmesh/internal/testkit/samltest"
-	"github.com/iapmesh/iapmesh/node/nodetest"
+	adminprofile "github.com/iapmesh/iapmesh/cluster/profile"
+	"github.com/iapmesh/iapmesh/dev"
 	"github.com/iapmesh/iapmesh/node/resource"
-	"github.com/iapmesh/iapmesh/node/session"
+	"github.com/iapmesh/iapmesh/node/signin/session"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+	"github.com/iapmesh/iapmesh/testkit/nodetest"
+	"github.com/iapmesh/iapmesh/testkit/samltest"
 )
 
 const (

@@ -3,7 +3,7 @@ package idpsuite_test
 import (
 	"testing"
 
-	"github.com/iapmesh/iapmesh/internal/testkit/tier"
+	"github.com/iapmesh/iapmesh/testkit/tier"
 )
 
 func TestMain(m *testing.M) {

@@ -6,8 +6,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/iapmesh/iapmesh/node/nodetest"
-	"github.com/iapmesh/iapmesh/node/session"
+	"github.com/iapmesh/iapmesh/node/signin/session"
+	"github.com/iapmesh/iapmesh/testkit/nodetest"
 )
 
 // postsAt returns the status of a script's POST with the cookies that the user had after the sign-in.

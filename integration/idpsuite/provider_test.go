@@ -3,7 +3,7 @@ package idpsuite_test
 import (
 	"net/http"
 
-	"github.com/iapmesh/iapmesh/internal/dev"
+	"github.com/iapmesh/iapmesh/dev"
 )
 
 // provider is an identity provider, simulated or real, as the lifecycle scenario uses it. Its methods fail

@@ -12,8 +12,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/dev"
-	"github.com/iapmesh/iapmesh/node/nodetest"
+	"github.com/iapmesh/iapmesh/dev"
+	"github.com/iapmesh/iapmesh/testkit/nodetest"
 )
 
 // totpSecret is the secret of every user's authenticator app. A macro in the configuration enrolls it.

@@ -4,8 +4,8 @@ import (
 	"net/http"
 	"net/url"
 
-	"github.com/iapmesh/iapmesh/internal/dev"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/dev"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 // The methods in this file implement the provider interface for the simulated server.

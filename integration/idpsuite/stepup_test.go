@@ -11,7 +11,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/iapmesh/iapmesh/internal/testkit/tier"
+	"github.com/iapmesh/iapmesh/testkit/tier"
 )
 
 // classProfile describes how a provider handles authentication context classes (acr).

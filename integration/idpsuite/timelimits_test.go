@@ -7,7 +7,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/testkit/tier"
+	"github.com/iapmesh/iapmesh/testkit/tier"
 )
 
 const workday = 12 * time.Hour

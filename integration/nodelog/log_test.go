@@ -12,9 +12,9 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/retrylog"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
-	"github.com/iapmesh/iapmesh/internal/testkit/tier"
-	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
+	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/tier"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 func TestMain(m *testing.M) {

@@ -6,9 +6,9 @@ import (
 	"testing"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/testkit/tier"
 	"github.com/iapmesh/iapmesh/node"
-	"github.com/iapmesh/iapmesh/node/nodetest"
+	"github.com/iapmesh/iapmesh/testkit/nodetest"
+	"github.com/iapmesh/iapmesh/testkit/tier"
 )
 
 // With etcd, a control node keeps its state up to date even if no other node can connect to it. The stalled

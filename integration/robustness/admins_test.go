@@ -5,12 +5,12 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/iapmesh/iapmesh/cluster/profile"
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/profile"
-	"github.com/iapmesh/iapmesh/internal/testkit/adminlogin"
-	"github.com/iapmesh/iapmesh/node/nodetest"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+	"github.com/iapmesh/iapmesh/testkit/adminlogin"
+	"github.com/iapmesh/iapmesh/testkit/nodetest"
 )
 
 // consoleSettings makes ana an owner and bob a viewer.

@@ -6,8 +6,8 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/iapmesh/iapmesh/internal/rpctable"
-	"github.com/iapmesh/iapmesh/internal/testkit/tier"
+	"github.com/iapmesh/iapmesh/cluster/rpctable"
+	"github.com/iapmesh/iapmesh/testkit/tier"
 )
 
 // change is a mutating operation that an interrupt step can perform and interrupt.

@@ -16,13 +16,13 @@ import (
 
 	"google.golang.org/grpc"
 
-	"github.com/iapmesh/iapmesh/internal/dev/mdm"
+	"github.com/iapmesh/iapmesh/cluster/profile"
+	"github.com/iapmesh/iapmesh/dev/mdm"
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/profile"
+	"github.com/iapmesh/iapmesh/keyring/secretstore"
 	"github.com/iapmesh/iapmesh/node"
-	"github.com/iapmesh/iapmesh/node/nodetest"
-	"github.com/iapmesh/iapmesh/node/secretstore"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+	"github.com/iapmesh/iapmesh/testkit/nodetest"
 )
 
 const (

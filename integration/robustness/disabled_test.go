@@ -4,8 +4,8 @@ import (
 	"slices"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/testkit/scenario"
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/testkit/scenario"
 )
 
 // recheck is the session.recheck setting. Only outlastRecheck lets this much time pass. It is shorter than

@@ -5,8 +5,8 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/iapmesh/iapmesh/internal/testkit/tier"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+	"github.com/iapmesh/iapmesh/testkit/tier"
 )
 
 // firewallLeader creates a one-way partition by blocking "all" or only "new" connections to the leader.

@@ -14,10 +14,10 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/membership"
-	"github.com/iapmesh/iapmesh/node/nodetest"
-	"github.com/iapmesh/iapmesh/node/session"
+	"github.com/iapmesh/iapmesh/node/signin/session"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+	"github.com/iapmesh/iapmesh/testkit/nodetest"
 )
 
 // byNode changes the trial so that the fixture's node makes the call instead of the owner.

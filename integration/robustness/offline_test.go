@@ -5,8 +5,8 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/iapmesh/iapmesh/internal/testkit/offlinetest"
-	"github.com/iapmesh/iapmesh/node/nodetest"
+	"github.com/iapmesh/iapmesh/testkit/nodetest"
+	"github.com/iapmesh/iapmesh/testkit/offlinetest"
 )
 
 // login runs `iapmesh login`, and confirms it in a browser that is signed in. The CLI shares the browser's

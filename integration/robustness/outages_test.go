@@ -9,8 +9,8 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/testkit/tier"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+	"github.com/iapmesh/iapmesh/testkit/tier"
 )
 
 // This file has the helpers shared by the outage steps, such as cut-link, reboot and recover. Each of these

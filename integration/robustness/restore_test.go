@@ -4,12 +4,12 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/iapmesh/iapmesh/internal/backup"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node"
 	"github.com/iapmesh/iapmesh/node/bootstrap"
-	"github.com/iapmesh/iapmesh/node/nodetest"
+	"github.com/iapmesh/iapmesh/node/control/restore/backup"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+	"github.com/iapmesh/iapmesh/testkit/nodetest"
 )
 
 // backupState is the latest backup.

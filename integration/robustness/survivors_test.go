@@ -3,7 +3,7 @@ package robustness_test
 import (
 	"testing"
 
-	"github.com/iapmesh/iapmesh/internal/testkit/tier"
+	"github.com/iapmesh/iapmesh/testkit/tier"
 )
 
 // The points at which a restore-and-crash step can kill the leader.

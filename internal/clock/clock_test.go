@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/clock"
-	"github.com/iapmesh/iapmesh/internal/testkit/clocktest"
+	"github.com/iapmesh/iapmesh/testkit/clocktest"
 )
 
 const day = 24 * time.Hour

@@ -10,7 +10,7 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/internal/fileaccess"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 // otherUser returns a user who owns none of the test's files, just as a service's user owns none of root's

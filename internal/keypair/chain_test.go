@@ -8,8 +8,8 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/keypair"
-	"github.com/iapmesh/iapmesh/internal/testkit/certtest"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/certtest"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 func TestChainNeedsValidMemberThatSignedCertificate(t *testing.T) {

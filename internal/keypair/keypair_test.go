@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/keypair"
-	"github.com/iapmesh/iapmesh/internal/testkit/certtest"
+	"github.com/iapmesh/iapmesh/testkit/certtest"
 )
 
 // expired returns a certificate that expired in 2020, and its key, both as PEM.

@@ -4,7 +4,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 // withJobInZone returns a mesh in which the zone "team" has the given editors, and the Service "job" is

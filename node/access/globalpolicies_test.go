@@ -8,8 +8,8 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node/access"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 var globalPolicies = flag.Int("global-policies", 100, "how many policies of BenchmarkGlobalPolicies apply to every route")

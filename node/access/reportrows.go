@@ -6,7 +6,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/auditread"
+	"github.com/iapmesh/iapmesh/audit/auditread"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 )
 

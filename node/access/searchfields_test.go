@@ -7,11 +7,11 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/iapmesh/iapmesh/internal/target"
-	"github.com/iapmesh/iapmesh/internal/testkit/cedartest"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/resource/target"
 	"github.com/iapmesh/iapmesh/policy"
+	"github.com/iapmesh/iapmesh/testkit/cedartest"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 // narrowRule is a rule that allows only requests that differ from the route's default request in one field

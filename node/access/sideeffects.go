@@ -5,7 +5,7 @@ import (
 	"slices"
 
 	"github.com/iapmesh/iapmesh/internal/diag"
-	"github.com/iapmesh/iapmesh/internal/zonecheck"
+	"github.com/iapmesh/iapmesh/node/resource/zonecheck"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 

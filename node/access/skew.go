@@ -3,8 +3,8 @@ package access
 import (
 	"slices"
 
-	"github.com/iapmesh/iapmesh/internal/release/skew"
 	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/resource/skew"
 )
 
 // hostsOf returns the hosts of a route, before and after the change.

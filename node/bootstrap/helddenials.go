@@ -9,11 +9,11 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/catchup"
 	"github.com/iapmesh/iapmesh/node/control"
 	"github.com/iapmesh/iapmesh/node/control/restore"
+	"github.com/iapmesh/iapmesh/node/denial"
 	"github.com/iapmesh/iapmesh/node/identity"
-	"github.com/iapmesh/iapmesh/node/internal/fleet/catchup"
-	"github.com/iapmesh/iapmesh/node/internal/fleet/denialfile"
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
@@ -26,7 +26,7 @@ type heldDenials struct {
 
 // readHeldDenials reads the survivor's signed denials, and verifies them against the state that r recovers.
 func readHeldDenials(id *identity.Identity, r *restore.Rebootstrap) (held heldDenials, err error) {
-	entries, err := denialfile.Read(id)
+	entries, err := denial.ReadFile(id)
 	if err != nil || len(entries) == 0 {
 		return held, err
 	}

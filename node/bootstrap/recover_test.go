@@ -15,13 +15,13 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
-	"github.com/iapmesh/iapmesh/internal/testkit/tier"
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/denial"
 	"github.com/iapmesh/iapmesh/node/identity"
-	"github.com/iapmesh/iapmesh/node/internal/fleet/denialfile"
-	"github.com/iapmesh/iapmesh/node/nodetest"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/nodetest"
+	"github.com/iapmesh/iapmesh/testkit/tier"
 )
 
 func block(subject string) keyring.Denial {
@@ -154,7 +154,7 @@ func TestRecoverAppliesOnlyValidLocallyStoredRevocations(t *testing.T) {
 		t.Fatalf("recover with a damaged file of denials: %v, want Invalid", err)
 	}
 
-	must.Do(t, denialfile.Write(id, [][]byte{lifted, old, badSignature, ofSurvivor}))
+	must.Do(t, denial.WriteFile(id, [][]byte{lifted, old, badSignature, ofSurvivor}))
 	recovered, err := survivor.Recover()
 	must.Do(t, err)
 

@@ -13,9 +13,9 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/iapmesh/iapmesh/internal/dev"
+	"github.com/iapmesh/iapmesh/dev"
 	"github.com/iapmesh/iapmesh/node/console/internal/session"
-	"github.com/iapmesh/iapmesh/node/nodetest"
+	"github.com/iapmesh/iapmesh/testkit/nodetest"
 )
 
 const ana, bob, mallory = "ana@example.com", "bob@example.com", "mallory@example.com"

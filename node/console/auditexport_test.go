@@ -10,7 +10,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/iapmesh/iapmesh/node/nodetest"
+	"github.com/iapmesh/iapmesh/testkit/nodetest"
 )
 
 // checkAuditDateSearchAndExport checks that a viewer can search the audit log by date and export it as CSV.

@@ -7,7 +7,7 @@
 // this node's data and its age.
 //
 // Role requirements are defined in node/control, access is evaluated in node/access, and the page layout is
-// in node/page.
+// in internal/page.
 package console
 
 import (
@@ -32,6 +32,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/page"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/console/internal/accesspages"
@@ -42,8 +43,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/console/internal/session"
 	"github.com/iapmesh/iapmesh/node/console/internal/userpages"
 	"github.com/iapmesh/iapmesh/node/console/internal/web"
-	"github.com/iapmesh/iapmesh/node/login"
-	"github.com/iapmesh/iapmesh/node/page"
+	"github.com/iapmesh/iapmesh/node/signin/login"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )

@@ -7,8 +7,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/diag/finding"
 	"github.com/iapmesh/iapmesh/internal/diag/sideeffect"
 	"github.com/iapmesh/iapmesh/keyring"
-	"github.com/iapmesh/iapmesh/node/internal/config/privatekeys"
-	"github.com/iapmesh/iapmesh/node/internal/leader/receipt"
+	"github.com/iapmesh/iapmesh/node/control/txn/receipt"
+	"github.com/iapmesh/iapmesh/node/resource"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -41,7 +41,7 @@ func (a *applyRun) complete(ctx context.Context, s *keyring.Snapshot) {
 
 	brief, bare := full, full
 	full.Changes, brief.Changes, bare.Changes = nil, nil, nil
-	redact := func(spec []byte) []byte { return privatekeys.Hide(headerVisibility(ctx).Hide(spec)) }
+	redact := func(spec []byte) []byte { return resource.HidePrivateKeys(headerVisibility(ctx).Hide(spec)) }
 	for _, ch := range a.applied.Changes {
 		full.Changes = append(full.Changes, &iapmeshv1.ResourceChange{Kind: ch.Kind, Name: ch.Name,
 			Action: ch.Action, Before: redact(ch.Before), After: redact(ch.After)})

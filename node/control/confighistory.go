@@ -4,8 +4,8 @@ import (
 	"context"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/node/internal/config/changelog"
-	"github.com/iapmesh/iapmesh/node/internal/config/privatekeys"
+	"github.com/iapmesh/iapmesh/node/control/review/changelog"
+	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -54,8 +54,8 @@ func (s *configHistoryServer) GetConfigChange(
 
 		// Unlike GetResources, this hides private keys from owners too: diffs end up in tickets and CI logs.
 		for _, version := range []*iapmeshv1.Resource{r.Before, r.After} {
-			if privatekeys.In(version.GetSpec()) {
-				version.Spec, r.Redacted = privatekeys.Hide(version.Spec), true
+			if resource.HasPrivateKey(version.GetSpec()) {
+				version.Spec, r.Redacted = resource.HidePrivateKeys(version.Spec), true
 			}
 		}
 	}

@@ -10,9 +10,9 @@ import (
 	"testing"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/dev/mdm"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
-	"github.com/iapmesh/iapmesh/node/internal/leader/devicecrl"
+	"github.com/iapmesh/iapmesh/dev/mdm"
+	"github.com/iapmesh/iapmesh/node/control/leader/devicecrl"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 const (

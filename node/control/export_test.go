@@ -3,7 +3,7 @@ package control
 import (
 	"context"
 
-	"github.com/iapmesh/iapmesh/internal/rpctable"
+	"github.com/iapmesh/iapmesh/cluster/rpctable"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/state"
 )

@@ -5,8 +5,8 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/diag/finding"
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/node/access/impact"
 	"github.com/iapmesh/iapmesh/node/control/txn"
-	"github.com/iapmesh/iapmesh/node/internal/config/impact"
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 

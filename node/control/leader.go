@@ -5,7 +5,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/retrylog"
-	"github.com/iapmesh/iapmesh/node/internal/leader/livenesslog"
+	"github.com/iapmesh/iapmesh/node/control/leader/livenesslog"
 	"github.com/iapmesh/iapmesh/node/state"
 )
 

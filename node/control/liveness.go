@@ -4,7 +4,7 @@ import (
 	"context"
 
 	"github.com/iapmesh/iapmesh/keyring"
-	"github.com/iapmesh/iapmesh/node/internal/leader/livenesslog"
+	"github.com/iapmesh/iapmesh/node/control/leader/livenesslog"
 	"github.com/iapmesh/iapmesh/node/state"
 )
 

@@ -6,8 +6,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/diag/finding"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/node/control/txn"
-	"github.com/iapmesh/iapmesh/node/internal/signin/stalegroups"
 	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/signin/stalegroups"
 )
 
 // namedGroupFindings warns if changing the set of groups that rules refer to affects sessions on other

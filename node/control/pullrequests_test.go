@@ -9,12 +9,12 @@ import (
 
 	"google.golang.org/grpc"
 
+	"github.com/iapmesh/iapmesh/cluster/rpctable"
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/rpctable"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control"
 	"github.com/iapmesh/iapmesh/node/control/txn"
-	"github.com/iapmesh/iapmesh/node/internal/admin/adminsession"
+	"github.com/iapmesh/iapmesh/node/signin/adminsession"
 	v1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 

@@ -4,7 +4,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 func TestApplyWarnsOfRegionWithoutNodes(t *testing.T) {

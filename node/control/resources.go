@@ -10,11 +10,10 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/iapmesh/iapmesh/internal/action"
+	"github.com/iapmesh/iapmesh/audit/action"
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/node/control/txn"
-	"github.com/iapmesh/iapmesh/node/internal/config/privatekeys"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -156,7 +155,7 @@ func (c *Controller) resourcesOf(
 // from a snapshot, and only if an audit record is written.
 func (c *Controller) redactSpec(ctx context.Context, spec []byte) []byte {
 	spec = headerVisibility(ctx).Hide(spec)
-	if !privatekeys.In(spec) {
+	if !resource.HasPrivateKey(spec) {
 		return spec
 	}
 	if !belowOwner(ctx) {
@@ -167,5 +166,5 @@ func (c *Controller) redactSpec(ctx context.Context, spec []byte) []byte {
 			return spec
 		}
 	}
-	return privatekeys.Hide(spec)
+	return resource.HidePrivateKeys(spec)
 }

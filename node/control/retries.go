@@ -9,12 +9,12 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
+	"github.com/iapmesh/iapmesh/audit/action"
+	"github.com/iapmesh/iapmesh/cluster/rpctable"
 	"github.com/iapmesh/iapmesh/cluster/store"
-	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/rpc"
-	"github.com/iapmesh/iapmesh/internal/rpctable"
 	"github.com/iapmesh/iapmesh/node/control/txn"
-	"github.com/iapmesh/iapmesh/node/internal/leader/receipt"
+	"github.com/iapmesh/iapmesh/node/control/txn/receipt"
 	"github.com/iapmesh/iapmesh/node/state"
 )
 

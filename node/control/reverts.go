@@ -4,7 +4,7 @@ import (
 	"context"
 	"slices"
 
-	"github.com/iapmesh/iapmesh/node/internal/config/changelog"
+	"github.com/iapmesh/iapmesh/node/control/review/changelog"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 

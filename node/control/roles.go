@@ -6,7 +6,7 @@ import (
 	"strings"
 	"unicode"
 
-	"github.com/iapmesh/iapmesh/internal/rpctable"
+	"github.com/iapmesh/iapmesh/cluster/rpctable"
 	"github.com/iapmesh/iapmesh/keyring"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )

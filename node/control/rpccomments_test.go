@@ -11,7 +11,7 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 	"google.golang.org/protobuf/reflect/protoregistry"
 
-	"github.com/iapmesh/iapmesh/internal/rpctable"
+	"github.com/iapmesh/iapmesh/cluster/rpctable"
 	"github.com/iapmesh/iapmesh/node/control"
 )
 

@@ -5,10 +5,10 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/cluster/store"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/state"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 // A recipient group is a single record, which is rewritten whenever a member joins. Even for a large mesh,

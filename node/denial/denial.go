@@ -18,14 +18,13 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
 
+	"github.com/iapmesh/iapmesh/cluster/callsource"
 	"github.com/iapmesh/iapmesh/cluster/leaderclient"
 	"github.com/iapmesh/iapmesh/internal/clock"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/ratelimit"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/identity"
-	"github.com/iapmesh/iapmesh/node/internal/admin/callsource"
-	"github.com/iapmesh/iapmesh/node/internal/fleet/denialfile"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -99,7 +98,7 @@ func Open(c Config) (*Denials, error) {
 		Help: "Signed denials that this node enforces and the mesh has not committed yet.",
 	}, func() float64 { return float64(len(d.Messages())) })
 
-	stored, err := denialfile.Read(c.Identity)
+	stored, err := ReadFile(c.Identity)
 	if err != nil {
 		return nil, err
 	}
@@ -110,7 +109,7 @@ func Open(c Config) (*Denials, error) {
 }
 
 // restore enforces the denials that replace wrote.
-func (d *Denials) restore(stored []denialfile.Entry) {
+func (d *Denials) restore(stored []Stored) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 
@@ -137,7 +136,7 @@ func (d *Denials) replace(held []*held) error {
 	for _, h := range held {
 		raw = append(raw, h.raw)
 	}
-	if err := denialfile.Write(d.Identity, raw); err != nil {
+	if err := WriteFile(d.Identity, raw); err != nil {
 		return err
 	}
 

@@ -6,9 +6,9 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/identity"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 func TestOpenSavesTheNewPathOfAMovedDirectory(t *testing.T) {

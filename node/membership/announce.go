@@ -7,11 +7,11 @@ import (
 	"sync"
 	"time"
 
+	"github.com/iapmesh/iapmesh/cluster/fleet/removal"
+	"github.com/iapmesh/iapmesh/cluster/fleet/report"
 	"github.com/iapmesh/iapmesh/cluster/leaderclient"
 	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/keyring"
-	"github.com/iapmesh/iapmesh/node/internal/fleet/removal"
-	"github.com/iapmesh/iapmesh/node/internal/fleet/report"
 	"github.com/iapmesh/iapmesh/node/state"
 )
 

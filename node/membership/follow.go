@@ -5,8 +5,8 @@ import (
 	"slices"
 
 	"github.com/iapmesh/iapmesh/cluster/leaderclient"
+	"github.com/iapmesh/iapmesh/cluster/rendezvous"
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/rendezvous"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 

@@ -4,7 +4,7 @@ import (
 	"context"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/followsource"
+	"github.com/iapmesh/iapmesh/cluster/followsource"
 	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/node/state"
 )

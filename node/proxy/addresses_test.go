@@ -11,9 +11,9 @@ import (
 	"testing"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/testkit/dns"
-	"github.com/iapmesh/iapmesh/internal/testkit/loopback"
 	"github.com/iapmesh/iapmesh/node/proxy"
+	"github.com/iapmesh/iapmesh/testkit/dns"
+	"github.com/iapmesh/iapmesh/testkit/loopback"
 )
 
 // newTwoServerMesh returns a mesh whose upstream's DNS name resolves to two addresses. The server at

@@ -10,8 +10,8 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/node/assertion"
-	"github.com/iapmesh/iapmesh/node/internal/proxying/gate"
+	"github.com/iapmesh/iapmesh/node/proxy/assertion"
+	"github.com/iapmesh/iapmesh/node/proxy/gate"
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 

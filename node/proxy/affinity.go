@@ -8,10 +8,10 @@ import (
 	"strings"
 
 	"github.com/iapmesh/iapmesh/keyring"
-	"github.com/iapmesh/iapmesh/node/internal/signin/grace"
-	"github.com/iapmesh/iapmesh/node/session"
+	"github.com/iapmesh/iapmesh/node/proxy/upstream"
+	"github.com/iapmesh/iapmesh/node/signin/grace"
+	"github.com/iapmesh/iapmesh/node/signin/session"
 	"github.com/iapmesh/iapmesh/node/state"
-	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
 // If a route has session affinity, a cookie identifies the upstream that served the browser, so that every

@@ -10,7 +10,7 @@ import (
 	"github.com/coder/websocket"
 
 	"github.com/iapmesh/iapmesh/node/proxy"
-	"github.com/iapmesh/iapmesh/node/session"
+	"github.com/iapmesh/iapmesh/node/signin/session"
 )
 
 // Applications such as socket.io keep a client's state in one instance, so that instance must get all of

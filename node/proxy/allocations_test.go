@@ -6,7 +6,7 @@ import (
 	"runtime"
 	"testing"
 
-	"github.com/iapmesh/iapmesh/internal/testkit/tier"
+	"github.com/iapmesh/iapmesh/testkit/tier"
 )
 
 // The counts include net/http and the application, so a new Go release can change them. To find an

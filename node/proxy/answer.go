@@ -15,15 +15,15 @@ import (
 
 	"google.golang.org/grpc/codes"
 
-	"github.com/iapmesh/iapmesh/internal/auditfacts"
+	"github.com/iapmesh/iapmesh/audit/auditfacts"
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/identity"
-	"github.com/iapmesh/iapmesh/internal/target"
-	"github.com/iapmesh/iapmesh/node/internal/proxying/gate"
-	"github.com/iapmesh/iapmesh/node/internal/proxying/repost"
-	"github.com/iapmesh/iapmesh/node/internal/signin/cookies"
-	"github.com/iapmesh/iapmesh/node/page"
-	"github.com/iapmesh/iapmesh/node/service"
+	"github.com/iapmesh/iapmesh/internal/page"
+	"github.com/iapmesh/iapmesh/node/proxy/gate"
+	"github.com/iapmesh/iapmesh/node/proxy/internal/repost"
+	"github.com/iapmesh/iapmesh/node/resource/target"
+	"github.com/iapmesh/iapmesh/node/signin/cookies"
+	"github.com/iapmesh/iapmesh/node/signin/service"
 )
 
 // answer is a response that the proxy generates itself. Neither its HTML page nor its problem document

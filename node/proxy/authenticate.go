@@ -6,12 +6,12 @@ import (
 	"net/url"
 	"strings"
 
-	"github.com/iapmesh/iapmesh/internal/auditfacts"
+	"github.com/iapmesh/iapmesh/audit/auditfacts"
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/node/page"
-	"github.com/iapmesh/iapmesh/node/service"
-	"github.com/iapmesh/iapmesh/node/session"
+	"github.com/iapmesh/iapmesh/internal/page"
+	"github.com/iapmesh/iapmesh/node/signin/service"
+	"github.com/iapmesh/iapmesh/node/signin/session"
 )
 
 // authenticate verifies the session cookie, if there is one. A missing cookie is not an error, because the

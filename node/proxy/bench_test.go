@@ -18,7 +18,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/iapmesh/iapmesh/node/tracing"
+	"github.com/iapmesh/iapmesh/internal/tracing"
 )
 
 const connections = 32

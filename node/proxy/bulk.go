@@ -8,8 +8,8 @@ import (
 	"time"
 	"unsafe"
 
-	"github.com/iapmesh/iapmesh/node/internal/proxying/batch"
-	"github.com/iapmesh/iapmesh/node/internal/proxying/shed"
+	"github.com/iapmesh/iapmesh/node/proxy/internal/batch"
+	"github.com/iapmesh/iapmesh/node/proxy/internal/shed"
 )
 
 // A fast download borrows a bulk buffer, with which it needs an eighth of the system calls. Every download

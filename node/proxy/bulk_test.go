@@ -16,8 +16,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node/proxy"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 // downloadLab is a proxy that serves HTTPS, and lets a test intercept its large writes to clients.

@@ -6,7 +6,7 @@ import (
 	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/wire/cachecontrol"
-	"github.com/iapmesh/iapmesh/node/session"
+	"github.com/iapmesh/iapmesh/node/signin/session"
 )
 
 // restrictCaching keeps shared caches from storing a response that not everyone may receive, and browsers

@@ -13,8 +13,8 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/keyring"
-	"github.com/iapmesh/iapmesh/node/internal/gateway/mysql"
-	"github.com/iapmesh/iapmesh/node/internal/gateway/postgres"
+	"github.com/iapmesh/iapmesh/node/proxy/gateway/mysql"
+	"github.com/iapmesh/iapmesh/node/proxy/gateway/postgres"
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 

@@ -10,8 +10,8 @@ import (
 
 	"github.com/coder/websocket"
 
-	"github.com/iapmesh/iapmesh/internal/tunnel"
-	"github.com/iapmesh/iapmesh/internal/wire/pgwire"
+	"github.com/iapmesh/iapmesh/node/proxy/gateway/pgwire"
+	"github.com/iapmesh/iapmesh/node/proxy/tunnel"
 )
 
 func TestPostgresCancelRequestReachesProxyThatHoldsConnection(t *testing.T) {

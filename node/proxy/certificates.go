@@ -18,11 +18,11 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/hostpattern"
 	"github.com/iapmesh/iapmesh/internal/keypair"
-	"github.com/iapmesh/iapmesh/node/assertion"
-	"github.com/iapmesh/iapmesh/node/internal/config/storedcert"
+	"github.com/iapmesh/iapmesh/node/proxy/assertion"
+	"github.com/iapmesh/iapmesh/node/resource/hostpattern"
 	"github.com/iapmesh/iapmesh/node/state"
+	"github.com/iapmesh/iapmesh/node/state/storedcert"
 )
 
 // reloadEach is how often the certificate files are checked for changes.

@@ -5,10 +5,10 @@ import (
 	"net/http"
 	"strings"
 
+	"github.com/iapmesh/iapmesh/internal/page"
 	"github.com/iapmesh/iapmesh/internal/text/shell"
-	"github.com/iapmesh/iapmesh/node/internal/proxying/gate"
-	"github.com/iapmesh/iapmesh/node/page"
-	"github.com/iapmesh/iapmesh/node/session"
+	"github.com/iapmesh/iapmesh/node/proxy/gate"
+	"github.com/iapmesh/iapmesh/node/signin/session"
 )
 
 // challenges returns the WWW-Authenticate values for a client that must authenticate. Each challenge gets its

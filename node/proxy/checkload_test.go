@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/iapmesh/iapmesh/node/upstream"
+	"github.com/iapmesh/iapmesh/node/proxy/upstream"
 )
 
 // settleChecks runs the active checks until no route needs one.

@@ -11,9 +11,9 @@ import (
 	"testing"
 	"time"
 
-	"github.com/iapmesh/iapmesh/node/internal/proxying/healthcheck"
 	"github.com/iapmesh/iapmesh/node/proxy"
-	"github.com/iapmesh/iapmesh/node/upstream"
+	"github.com/iapmesh/iapmesh/node/proxy/healthcheck"
+	"github.com/iapmesh/iapmesh/node/proxy/upstream"
 )
 
 func appRoute(name, fields string) string {

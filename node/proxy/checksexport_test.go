@@ -5,8 +5,8 @@ import (
 	"slices"
 	"time"
 
-	"github.com/iapmesh/iapmesh/node/internal/proxying/healthcheck"
-	"github.com/iapmesh/iapmesh/node/upstream"
+	"github.com/iapmesh/iapmesh/node/proxy/healthcheck"
+	"github.com/iapmesh/iapmesh/node/proxy/upstream"
 )
 
 // CheckHealthOnce runs a route's health check, and reports whether its first upstream is still in load

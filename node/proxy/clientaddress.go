@@ -7,7 +7,7 @@ import (
 	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/wire/forwarded"
-	"github.com/iapmesh/iapmesh/node/internal/proxying/clientaddr"
+	"github.com/iapmesh/iapmesh/node/proxy/clientaddr"
 )
 
 // unknownAddressText explains a denial that an untrusted load balancer may have caused.

@@ -16,7 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/node/resource"
-	"github.com/iapmesh/iapmesh/node/session"
+	"github.com/iapmesh/iapmesh/node/signin/session"
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
@@ -133,7 +133,7 @@ func (s *auditLog) rejectWith(err error) {
 	s.refuse = err
 }
 
-// fakeSignIn stands in for node/login.
+// fakeSignIn stands in for node/signin/login.
 type fakeSignIn struct {
 	mu       sync.Mutex
 	renewals map[string]*session.Renewal // by renewal cookie; guarded by mu

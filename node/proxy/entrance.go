@@ -9,10 +9,10 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/nat/entrance"
 	"github.com/iapmesh/iapmesh/keyring"
-	"github.com/iapmesh/iapmesh/node/internal/proxying/drain"
-	"github.com/iapmesh/iapmesh/node/internal/proxying/inflow"
+	"github.com/iapmesh/iapmesh/node/proxy/drain"
+	"github.com/iapmesh/iapmesh/node/proxy/internal/inflow"
+	"github.com/iapmesh/iapmesh/node/proxy/nat/entrance"
 )
 
 // Entrance handles the connections that proxies with dial_out make to the user-facing port.

@@ -6,8 +6,8 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/iapmesh/iapmesh/node/internal/admin/adminsession"
-	"github.com/iapmesh/iapmesh/node/page"
+	"github.com/iapmesh/iapmesh/internal/page"
+	"github.com/iapmesh/iapmesh/node/signin/adminsession"
 )
 
 // application is the placeholder in page titles that is replaced with the application's display name.

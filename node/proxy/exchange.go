@@ -10,15 +10,15 @@ import (
 
 	"go.opentelemetry.io/otel/trace"
 
-	"github.com/iapmesh/iapmesh/internal/target"
-	"github.com/iapmesh/iapmesh/node/assertion"
-	"github.com/iapmesh/iapmesh/node/internal/fleet/traffic"
-	"github.com/iapmesh/iapmesh/node/internal/proxying/gate"
-	"github.com/iapmesh/iapmesh/node/internal/proxying/shed"
+	"github.com/iapmesh/iapmesh/cluster/fleet/traffic"
+	"github.com/iapmesh/iapmesh/node/proxy/assertion"
+	"github.com/iapmesh/iapmesh/node/proxy/gate"
+	"github.com/iapmesh/iapmesh/node/proxy/internal/shed"
+	"github.com/iapmesh/iapmesh/node/proxy/upstream"
 	"github.com/iapmesh/iapmesh/node/resource"
-	"github.com/iapmesh/iapmesh/node/session"
+	"github.com/iapmesh/iapmesh/node/resource/target"
+	"github.com/iapmesh/iapmesh/node/signin/session"
 	"github.com/iapmesh/iapmesh/node/state"
-	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
 // exchange holds the state of one HTTP request as it passes through the proxy.

@@ -9,8 +9,8 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
-	"github.com/iapmesh/iapmesh/node/internal/gateway"
-	"github.com/iapmesh/iapmesh/node/internal/proxying/gate"
+	"github.com/iapmesh/iapmesh/node/proxy/gate"
+	"github.com/iapmesh/iapmesh/node/proxy/gateway"
 )
 
 // warnStream sets s.Warn, with which a gateway warns terminals. While there is no terminal, as with "ssh -N",

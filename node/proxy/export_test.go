@@ -4,10 +4,10 @@ import (
 	"io"
 
 	"github.com/iapmesh/iapmesh/internal/identity"
-	"github.com/iapmesh/iapmesh/node/internal/gateway"
-	"github.com/iapmesh/iapmesh/node/internal/proxying/gate"
-	"github.com/iapmesh/iapmesh/node/internal/proxying/shed"
-	"github.com/iapmesh/iapmesh/node/session"
+	"github.com/iapmesh/iapmesh/node/proxy/gate"
+	"github.com/iapmesh/iapmesh/node/proxy/gateway"
+	"github.com/iapmesh/iapmesh/node/proxy/internal/shed"
+	"github.com/iapmesh/iapmesh/node/signin/session"
 	"github.com/iapmesh/iapmesh/node/state"
 )
 

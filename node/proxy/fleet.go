@@ -6,8 +6,8 @@ import (
 	"slices"
 	"time"
 
+	"github.com/iapmesh/iapmesh/node/proxy/upstream"
 	"github.com/iapmesh/iapmesh/node/resource"
-	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
 // A proxy keeps no per-server state for a fleet, because a fleet can have thousands of servers and users can

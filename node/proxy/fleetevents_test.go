@@ -6,8 +6,8 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/audit"
-	"github.com/iapmesh/iapmesh/node/internal/gateway"
-	"github.com/iapmesh/iapmesh/node/internal/proxying/recording"
+	"github.com/iapmesh/iapmesh/node/proxy/gateway"
+	"github.com/iapmesh/iapmesh/node/proxy/recording"
 	"github.com/iapmesh/iapmesh/policy"
 )
 

@@ -10,8 +10,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/iapmesh/iapmesh/node/internal/gateway/probe"
-	"github.com/iapmesh/iapmesh/node/internal/proxying/healthcheck"
+	"github.com/iapmesh/iapmesh/node/proxy/gateway/probe"
+	"github.com/iapmesh/iapmesh/node/proxy/healthcheck"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 )

@@ -17,13 +17,13 @@ import (
 	"golang.org/x/crypto/ssh"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/cluster/health"
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/diag/wording"
-	"github.com/iapmesh/iapmesh/internal/health"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
-	"github.com/iapmesh/iapmesh/node/internal/gateway"
-	loginprobe "github.com/iapmesh/iapmesh/node/internal/gateway/probe"
+	"github.com/iapmesh/iapmesh/node/proxy/gateway"
+	loginprobe "github.com/iapmesh/iapmesh/node/proxy/gateway/probe"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 // sshFleet is a fleet route with one SSH server, which stands in for both web-1 and web-2 and answers login

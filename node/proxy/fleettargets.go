@@ -8,10 +8,10 @@ import (
 	"slices"
 	"time"
 
-	"github.com/iapmesh/iapmesh/node/internal/gateway/probe"
+	"github.com/iapmesh/iapmesh/node/proxy/gateway/probe"
+	"github.com/iapmesh/iapmesh/node/proxy/upstream"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
-	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
 // maxCheckedServers is how many servers of one fleet a proxy logs in to for doctor, which has only seconds.

@@ -12,11 +12,11 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
-	"github.com/iapmesh/iapmesh/internal/target"
-	"github.com/iapmesh/iapmesh/node/internal/proxying/gate"
-	"github.com/iapmesh/iapmesh/node/page"
-	"github.com/iapmesh/iapmesh/node/session"
-	"github.com/iapmesh/iapmesh/node/upstream"
+	"github.com/iapmesh/iapmesh/internal/page"
+	"github.com/iapmesh/iapmesh/node/proxy/gate"
+	"github.com/iapmesh/iapmesh/node/proxy/upstream"
+	"github.com/iapmesh/iapmesh/node/resource/target"
+	"github.com/iapmesh/iapmesh/node/signin/session"
 )
 
 // forward sends the request to the application and relays the response.

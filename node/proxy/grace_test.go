@@ -11,7 +11,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/derive"
 	"github.com/iapmesh/iapmesh/keyring"
-	"github.com/iapmesh/iapmesh/node/internal/signin/grace"
+	"github.com/iapmesh/iapmesh/node/signin/grace"
 )
 
 // proxyLeft simulates a proxy that left the mesh a day ago: it rotates the hand-off secret as the leader

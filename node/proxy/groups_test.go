@@ -11,7 +11,7 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/internal/identity"
-	"github.com/iapmesh/iapmesh/node/session"
+	"github.com/iapmesh/iapmesh/node/signin/session"
 )
 
 const groupRoutes = `---

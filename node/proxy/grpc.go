@@ -8,7 +8,7 @@ import (
 
 	"google.golang.org/grpc/codes"
 
-	"github.com/iapmesh/iapmesh/node/page"
+	"github.com/iapmesh/iapmesh/internal/page"
 )
 
 // grpcTimeoutUnits maps each unit suffix of the Grpc-Timeout header to its duration.

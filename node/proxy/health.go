@@ -8,13 +8,13 @@ import (
 	"slices"
 	"time"
 
+	"github.com/iapmesh/iapmesh/cluster/health"
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/diag/wording"
-	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/keyring"
-	"github.com/iapmesh/iapmesh/node/internal/gateway/probe"
-	"github.com/iapmesh/iapmesh/node/internal/proxying/healthcheck"
-	"github.com/iapmesh/iapmesh/node/upstream"
+	"github.com/iapmesh/iapmesh/node/proxy/gateway/probe"
+	"github.com/iapmesh/iapmesh/node/proxy/healthcheck"
+	"github.com/iapmesh/iapmesh/node/proxy/upstream"
 )
 
 // served returns the routes that this node serves, sorted by name.

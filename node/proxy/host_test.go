@@ -5,7 +5,7 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/internal/identity"
-	"github.com/iapmesh/iapmesh/node/session"
+	"github.com/iapmesh/iapmesh/node/signin/session"
 )
 
 // An attacker who obtains one host's cookie, such as a node that serves only that host, must not gain

@@ -11,7 +11,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/iapmesh/iapmesh/node/session"
+	"github.com/iapmesh/iapmesh/node/signin/session"
 )
 
 // sendRaw sends text to the proxy unmodified, and returns the response's status and body.

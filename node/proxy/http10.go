@@ -6,7 +6,7 @@ import (
 
 	"github.com/pires/go-proxyproto"
 
-	"github.com/iapmesh/iapmesh/node/internal/proxying/batch"
+	"github.com/iapmesh/iapmesh/node/proxy/internal/batch"
 )
 
 // serveHTTP10 serves an HTTP/1.0 request, and resets the connection if the response is incomplete. An

@@ -10,7 +10,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 func TestTruncatedHTTP10ResponseResetsItsConnection(t *testing.T) {

@@ -9,7 +9,7 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/internal/identity"
-	"github.com/iapmesh/iapmesh/node/session"
+	"github.com/iapmesh/iapmesh/node/signin/session"
 )
 
 // impersonating lists the route settings that can set an Impersonate-* header.

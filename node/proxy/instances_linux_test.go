@@ -17,9 +17,9 @@ import (
 	"testing"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/testkit/dns"
-	"github.com/iapmesh/iapmesh/internal/testkit/loopback"
-	"github.com/iapmesh/iapmesh/internal/testkit/tier"
+	"github.com/iapmesh/iapmesh/testkit/dns"
+	"github.com/iapmesh/iapmesh/testkit/loopback"
+	"github.com/iapmesh/iapmesh/testkit/tier"
 )
 
 // instanceAddress is the environment variable that makes the test binary run as an application instance,

@@ -10,8 +10,8 @@ import (
 
 	"github.com/coder/websocket"
 
-	"github.com/iapmesh/iapmesh/internal/tunnel"
-	"github.com/iapmesh/iapmesh/internal/wire/mysqlwire"
+	"github.com/iapmesh/iapmesh/node/proxy/gateway/mysqlwire"
+	"github.com/iapmesh/iapmesh/node/proxy/tunnel"
 )
 
 const mysqlOK = "\x00\x00\x00\x02\x00\x00\x00"

@@ -13,8 +13,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/names"
 	"github.com/iapmesh/iapmesh/internal/text/pemtext"
 	"github.com/iapmesh/iapmesh/internal/text/usertext"
+	"github.com/iapmesh/iapmesh/node/proxy/upstream"
 	"github.com/iapmesh/iapmesh/node/resource"
-	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
 // KubernetesToken describes a token file that Kubernetes rotates, and the only API server that may receive

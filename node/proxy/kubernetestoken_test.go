@@ -12,8 +12,8 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/iapmesh/iapmesh/internal/testkit/certtest"
 	"github.com/iapmesh/iapmesh/node/proxy"
+	"github.com/iapmesh/iapmesh/testkit/certtest"
 )
 
 // tokenMesh has a proxy with a Kubernetes token named prod. The cluster responds with the credential that

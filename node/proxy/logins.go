@@ -16,21 +16,21 @@ import (
 
 	"google.golang.org/protobuf/types/known/timestamppb"
 
+	"github.com/iapmesh/iapmesh/cluster/health"
 	"github.com/iapmesh/iapmesh/internal/diag"
-	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
-	"github.com/iapmesh/iapmesh/node/internal/gateway/probe"
-	"github.com/iapmesh/iapmesh/node/internal/proxying/gate"
+	"github.com/iapmesh/iapmesh/node/proxy/gate"
+	"github.com/iapmesh/iapmesh/node/proxy/gateway/probe"
+	"github.com/iapmesh/iapmesh/node/proxy/upstream"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
-	"github.com/iapmesh/iapmesh/node/upstream"
 	"github.com/iapmesh/iapmesh/policy"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 // On some routes, the mesh logs in to the server with its own credential instead of the user's. This file
-// supplies the probes of those logins (node/internal/gateway/probe) with routes, connections, secrets and
+// supplies the probes of those logins (node/proxy/gateway/probe) with routes, connections, secrets and
 // audit records.
 
 // probeOf returns the login probe for a route's protocol, or nil if the mesh does not log in on that route.

@@ -17,8 +17,8 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
-	loginprobe "github.com/iapmesh/iapmesh/node/internal/gateway/probe"
 	"github.com/iapmesh/iapmesh/node/proxy"
+	loginprobe "github.com/iapmesh/iapmesh/node/proxy/gateway/probe"
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 

@@ -7,7 +7,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/iapmesh/iapmesh/node/page"
+	"github.com/iapmesh/iapmesh/internal/page"
 )
 
 // headerHops lists one fingerprint for each time the request was sent to an upstream, such as

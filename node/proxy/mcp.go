@@ -16,16 +16,16 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
-	"github.com/iapmesh/iapmesh/internal/target"
+	"github.com/iapmesh/iapmesh/internal/page"
 	"github.com/iapmesh/iapmesh/keyring"
-	"github.com/iapmesh/iapmesh/node/assertion"
-	"github.com/iapmesh/iapmesh/node/internal/gateway/mcp"
-	"github.com/iapmesh/iapmesh/node/internal/gateway/probe"
-	"github.com/iapmesh/iapmesh/node/internal/proxying/gate"
-	"github.com/iapmesh/iapmesh/node/internal/proxying/recording"
-	"github.com/iapmesh/iapmesh/node/internal/signin/oauth"
-	"github.com/iapmesh/iapmesh/node/page"
-	"github.com/iapmesh/iapmesh/node/session"
+	"github.com/iapmesh/iapmesh/node/proxy/assertion"
+	"github.com/iapmesh/iapmesh/node/proxy/gate"
+	"github.com/iapmesh/iapmesh/node/proxy/gateway/mcp"
+	"github.com/iapmesh/iapmesh/node/proxy/gateway/probe"
+	"github.com/iapmesh/iapmesh/node/proxy/recording"
+	"github.com/iapmesh/iapmesh/node/resource/target"
+	"github.com/iapmesh/iapmesh/node/signin/oauth"
+	"github.com/iapmesh/iapmesh/node/signin/session"
 	"github.com/iapmesh/iapmesh/policy"
 )
 
@@ -376,7 +376,7 @@ func (c *mcpCall) finish(x *exchange, a answer) bool {
 	return err == nil
 }
 
-// challengeMCP tells a client where to obtain a token (node/internal/signin/oauth). All clients get the same
+// challengeMCP tells a client where to obtain a token (node/signin/oauth). All clients get the same
 // challenge, because Node.js clients look like browsers.
 func challengeMCP(x *exchange) {
 	h := x.w.Header()

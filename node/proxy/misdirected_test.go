@@ -9,7 +9,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/iapmesh/iapmesh/node/internal/proxying/healthcheck"
+	"github.com/iapmesh/iapmesh/node/proxy/healthcheck"
 )
 
 // strictSite starts an application that, like Apache with several sites, responds with 421 unless the TLS

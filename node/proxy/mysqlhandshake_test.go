@@ -11,9 +11,9 @@ import (
 
 	"github.com/coder/websocket"
 
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
-	"github.com/iapmesh/iapmesh/internal/tunnel"
-	"github.com/iapmesh/iapmesh/internal/wire/mysqlwire"
+	"github.com/iapmesh/iapmesh/node/proxy/gateway/mysqlwire"
+	"github.com/iapmesh/iapmesh/node/proxy/tunnel"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 const mysqlRouteYAML = `---

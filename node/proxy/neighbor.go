@@ -5,17 +5,18 @@ import (
 	"net/http"
 	"strings"
 
-	"github.com/iapmesh/iapmesh/internal/auditfacts"
+	"github.com/iapmesh/iapmesh/audit/auditfacts"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/page"
 	"github.com/iapmesh/iapmesh/internal/revision"
-	"github.com/iapmesh/iapmesh/node/internal/proxying/peerpool"
-	"github.com/iapmesh/iapmesh/node/page"
-	"github.com/iapmesh/iapmesh/node/session"
+	"github.com/iapmesh/iapmesh/node/proxy/internal/peerpool"
+	"github.com/iapmesh/iapmesh/node/signin/session"
 )
 
 // When a proxy cannot serve a relayed request for a reason of its own, it tells the sender, which then tries
-// a neighbor (node/upstream). A refusal that is about the request, the caller or the load is final: another
-// proxy could only admit the request by an older view, or spread an overload (decisions 0041 and 0101).
+// a neighbor (node/proxy/upstream). A refusal that is about the request, the caller or the load is final:
+// another proxy could only admit the request by an older view, or spread an overload (decisions 0041 and
+// 0101).
 
 // ownCause says whether an answer is due to this node alone, so that a neighbor may serve the request.
 type ownCause uint8

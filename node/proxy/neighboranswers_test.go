@@ -8,7 +8,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 // Whoever adds an answer must decide whether a neighbor could serve the request instead.

@@ -6,7 +6,7 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/keyring"
-	"github.com/iapmesh/iapmesh/node/upstream"
+	"github.com/iapmesh/iapmesh/node/proxy/upstream"
 )
 
 func TestRegionWithoutProxyIsNeverDialedDirectly(t *testing.T) {

@@ -4,7 +4,7 @@ import (
 	"net/http"
 	"strings"
 
-	"github.com/iapmesh/iapmesh/node/page"
+	"github.com/iapmesh/iapmesh/internal/page"
 )
 
 // Word and Excel fetch a link themselves, without the browser's cookies, and open its final URL in the

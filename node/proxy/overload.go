@@ -7,8 +7,8 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/proclimit"
-	"github.com/iapmesh/iapmesh/node/internal/proxying/inflow"
-	"github.com/iapmesh/iapmesh/node/internal/proxying/shed"
+	"github.com/iapmesh/iapmesh/node/proxy/internal/inflow"
+	"github.com/iapmesh/iapmesh/node/proxy/internal/shed"
 )
 
 // Estimates of the memory that a waiting request holds, in bytes.

@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/identity"
-	"github.com/iapmesh/iapmesh/node/session"
+	"github.com/iapmesh/iapmesh/node/signin/session"
 )
 
 func TestUserEndpointShowsACRAndDevice(t *testing.T) {

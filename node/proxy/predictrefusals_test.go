@@ -12,8 +12,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/target"
-	"github.com/iapmesh/iapmesh/node/assertion"
+	"github.com/iapmesh/iapmesh/node/proxy/assertion"
+	"github.com/iapmesh/iapmesh/node/resource/target"
 	"github.com/iapmesh/iapmesh/policy"
 )
 
@@ -100,7 +100,7 @@ func TestEveryProxyRefusalIsPredictedOrListedAsExempt(t *testing.T) {
 	codes := answerCodes(t)
 	for _, code := range codes {
 		if !seen[code] {
-			t.Errorf("the response code %s has no case in this test. Refuse through a function of internal/target that Screen or Decide calls, or explain in notPredicted why no command can predict it",
+			t.Errorf("the response code %s has no case in this test. Refuse through a function of node/resource/target that Screen or Decide calls, or explain in notPredicted why no command can predict it",
 				code)
 		}
 	}

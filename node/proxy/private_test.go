@@ -13,7 +13,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/proxy"
-	"github.com/iapmesh/iapmesh/node/upstream"
+	"github.com/iapmesh/iapmesh/node/proxy/upstream"
 )
 
 // makePrivate makes us-east a private region, and marks its nodes as private and in the given state.

@@ -6,8 +6,8 @@ import (
 	"slices"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/node/service"
-	"github.com/iapmesh/iapmesh/node/session"
+	"github.com/iapmesh/iapmesh/node/signin/service"
+	"github.com/iapmesh/iapmesh/node/signin/session"
 )
 
 // findProgram finds and verifies the token with which a non-browser client authenticates: a user's session
@@ -141,5 +141,5 @@ func (x *exchange) serveProgram(err error) {
 	}
 }
 
-// call returns the description of the request that node/service needs.
+// call returns the description of the request that node/signin/service needs.
 func (x *exchange) call() service.Call { return x.p.gate.Call(&x.req, x.req.Route) }

@@ -6,9 +6,9 @@ import (
 	"net/http"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/node/internal/gateway/probe"
+	"github.com/iapmesh/iapmesh/node/proxy/gateway/probe"
+	"github.com/iapmesh/iapmesh/node/proxy/upstream"
 	"github.com/iapmesh/iapmesh/node/resource"
-	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
 // A route may speak a protocol on top of HTTP. All code specific to a protocol lives in its own file, such as

@@ -11,9 +11,9 @@
 // With forward authentication, an ingress asks whether a request is allowed and then forwards it itself. The
 // steps are the same; ask.go parses the check and writes its response.
 //
-// Other packages handle signing in (SignIn), session validation (node/session), authorizing, recording and
-// terminating requests (node/internal/proxying/gate), and the assertions that applications verify
-// (node/assertion).
+// Other packages handle signing in (SignIn), session validation (node/signin/session), authorizing, recording and
+// terminating requests (node/proxy/gate), and the assertions that applications verify
+// (node/proxy/assertion).
 package proxy
 
 import (
@@ -35,24 +35,24 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fallback"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/revision"
-	"github.com/iapmesh/iapmesh/node/assertion"
-	"github.com/iapmesh/iapmesh/node/internal/gateway"
-	"github.com/iapmesh/iapmesh/node/internal/gateway/mysql"
-	"github.com/iapmesh/iapmesh/node/internal/gateway/postgres"
-	"github.com/iapmesh/iapmesh/node/internal/gateway/probe"
-	"github.com/iapmesh/iapmesh/node/internal/proxying/clientaddr"
-	"github.com/iapmesh/iapmesh/node/internal/proxying/drain"
-	"github.com/iapmesh/iapmesh/node/internal/proxying/gate"
-	"github.com/iapmesh/iapmesh/node/internal/proxying/peerpool"
-	"github.com/iapmesh/iapmesh/node/internal/proxying/repost"
-	"github.com/iapmesh/iapmesh/node/internal/proxying/shed"
-	"github.com/iapmesh/iapmesh/node/internal/signin/grace"
+	"github.com/iapmesh/iapmesh/internal/tracing"
+	"github.com/iapmesh/iapmesh/node/proxy/assertion"
+	"github.com/iapmesh/iapmesh/node/proxy/clientaddr"
+	"github.com/iapmesh/iapmesh/node/proxy/drain"
+	"github.com/iapmesh/iapmesh/node/proxy/gate"
+	"github.com/iapmesh/iapmesh/node/proxy/gateway"
+	"github.com/iapmesh/iapmesh/node/proxy/gateway/mysql"
+	"github.com/iapmesh/iapmesh/node/proxy/gateway/postgres"
+	"github.com/iapmesh/iapmesh/node/proxy/gateway/probe"
+	"github.com/iapmesh/iapmesh/node/proxy/internal/peerpool"
+	"github.com/iapmesh/iapmesh/node/proxy/internal/repost"
+	"github.com/iapmesh/iapmesh/node/proxy/internal/shed"
+	"github.com/iapmesh/iapmesh/node/proxy/upstream"
 	"github.com/iapmesh/iapmesh/node/resource"
-	"github.com/iapmesh/iapmesh/node/service"
-	"github.com/iapmesh/iapmesh/node/session"
+	"github.com/iapmesh/iapmesh/node/signin/grace"
+	"github.com/iapmesh/iapmesh/node/signin/service"
+	"github.com/iapmesh/iapmesh/node/signin/session"
 	"github.com/iapmesh/iapmesh/node/state"
-	"github.com/iapmesh/iapmesh/node/tracing"
-	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
 // Views provides the latest view of the replicated state. It is implemented by state.Source.
@@ -68,7 +68,7 @@ type Refusals interface {
 	Count(source netip.Addr, route, reason string)
 }
 
-// SignIn signs users in. It is implemented in node/login.
+// SignIn signs users in. It is implemented in node/signin/login.
 type SignIn interface {
 	// Begin handles a browser navigation to the route that has no session. It sends the user to sign in, and
 	// afterwards back to r's URL.

@@ -7,8 +7,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/iapmesh/iapmesh/node/internal/proxying/gate"
-	"github.com/iapmesh/iapmesh/node/upstream"
+	"github.com/iapmesh/iapmesh/node/proxy/gate"
+	"github.com/iapmesh/iapmesh/node/proxy/upstream"
 )
 
 // Each tunnel, and each request of a protocol on top of HTTP, counts against its caller's limits at every

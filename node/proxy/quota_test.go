@@ -12,9 +12,9 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/audit"
-	"github.com/iapmesh/iapmesh/internal/tunnel"
-	"github.com/iapmesh/iapmesh/node/internal/gateway"
-	"github.com/iapmesh/iapmesh/node/internal/proxying/gate"
+	"github.com/iapmesh/iapmesh/node/proxy/gate"
+	"github.com/iapmesh/iapmesh/node/proxy/gateway"
+	"github.com/iapmesh/iapmesh/node/proxy/tunnel"
 )
 
 // useAllConnections uses up ana's connection quota, and returns the last slot that it took.

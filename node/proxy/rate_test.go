@@ -9,7 +9,7 @@ import (
 	"github.com/coder/websocket"
 
 	"github.com/iapmesh/iapmesh/audit"
-	"github.com/iapmesh/iapmesh/internal/tunnel"
+	"github.com/iapmesh/iapmesh/node/proxy/tunnel"
 )
 
 const rateYAML = `---

@@ -4,10 +4,10 @@ import (
 	"cmp"
 	"errors"
 
-	"github.com/iapmesh/iapmesh/internal/target"
 	"github.com/iapmesh/iapmesh/node/resource"
-	"github.com/iapmesh/iapmesh/node/service"
-	"github.com/iapmesh/iapmesh/node/session"
+	"github.com/iapmesh/iapmesh/node/resource/target"
+	"github.com/iapmesh/iapmesh/node/signin/service"
+	"github.com/iapmesh/iapmesh/node/signin/session"
 )
 
 // refusePath refuses a request whose path is invalid, is not permitted by its route, or has no route. These

@@ -13,14 +13,14 @@ import (
 	"sync"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/nat/entrance"
 	"github.com/iapmesh/iapmesh/keyring"
-	"github.com/iapmesh/iapmesh/node/internal/proxying/drain"
-	"github.com/iapmesh/iapmesh/node/internal/proxying/gate"
-	"github.com/iapmesh/iapmesh/node/internal/proxying/inflow"
-	"github.com/iapmesh/iapmesh/node/internal/proxying/peerpool"
+	"github.com/iapmesh/iapmesh/node/proxy/drain"
+	"github.com/iapmesh/iapmesh/node/proxy/gate"
+	"github.com/iapmesh/iapmesh/node/proxy/internal/inflow"
+	"github.com/iapmesh/iapmesh/node/proxy/internal/peerpool"
+	"github.com/iapmesh/iapmesh/node/proxy/nat/entrance"
+	"github.com/iapmesh/iapmesh/node/proxy/upstream"
 	"github.com/iapmesh/iapmesh/node/resource"
-	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
 // An application that is reachable only from its own region is still served from every region (decision

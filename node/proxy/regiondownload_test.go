@@ -9,7 +9,7 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/audit"
-	"github.com/iapmesh/iapmesh/node/internal/proxying/peerpool"
+	"github.com/iapmesh/iapmesh/node/proxy/internal/peerpool"
 )
 
 func TestSlowDownloadsFromAnotherRegionAreShed(t *testing.T) {

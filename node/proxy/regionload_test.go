@@ -8,7 +8,7 @@ import (
 	"sync/atomic"
 	"testing"
 
-	"github.com/iapmesh/iapmesh/internal/testkit/tier"
+	"github.com/iapmesh/iapmesh/testkit/tier"
 )
 
 // One connection between two nodes carries at most 250 concurrent requests, so 600 need several

@@ -4,8 +4,8 @@ import (
 	"slices"
 
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/proxy/upstream"
 	"github.com/iapmesh/iapmesh/node/state"
-	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
 // A plan records the regions through which a route is relayed, but not their proxies. It therefore stays

@@ -9,8 +9,8 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/audit"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 // storeSecrets replaces all secrets with copies of the named secret. values maps each recipient group to

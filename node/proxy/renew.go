@@ -7,10 +7,10 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/node/internal/proxying/gate"
-	"github.com/iapmesh/iapmesh/node/internal/signin/offline"
-	"github.com/iapmesh/iapmesh/node/internal/signin/stalegroups"
-	"github.com/iapmesh/iapmesh/node/session"
+	"github.com/iapmesh/iapmesh/node/proxy/gate"
+	"github.com/iapmesh/iapmesh/node/signin/offline"
+	"github.com/iapmesh/iapmesh/node/signin/session"
+	"github.com/iapmesh/iapmesh/node/signin/stalegroups"
 )
 
 // Timeouts for a request that waits for a new token. waitOver applies if the old token has expired, and

@@ -8,9 +8,9 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/node/internal/proxying/repost"
+	"github.com/iapmesh/iapmesh/node/proxy/internal/repost"
 	"github.com/iapmesh/iapmesh/node/resource"
-	"github.com/iapmesh/iapmesh/node/session"
+	"github.com/iapmesh/iapmesh/node/signin/session"
 )
 
 // Browsers send no session cookie with a form from another site, such as the SAML response for an

@@ -14,7 +14,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/iapmesh/iapmesh/node/internal/proxying/drain"
+	"github.com/iapmesh/iapmesh/node/proxy/drain"
 )
 
 // stoppableProxy is a proxy that runs on a draining listener, as it does in a node.

@@ -4,10 +4,10 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/iapmesh/iapmesh/cluster/fleet/traffic"
+	"github.com/iapmesh/iapmesh/cluster/health"
 	"github.com/iapmesh/iapmesh/internal/diag"
-	"github.com/iapmesh/iapmesh/internal/health"
-	"github.com/iapmesh/iapmesh/node/internal/fleet/traffic"
-	"github.com/iapmesh/iapmesh/node/internal/proxying/shed"
+	"github.com/iapmesh/iapmesh/node/proxy/internal/shed"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 

@@ -13,10 +13,10 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/nat/entrance"
-	"github.com/iapmesh/iapmesh/node/internal/proxying/batch"
-	"github.com/iapmesh/iapmesh/node/internal/proxying/drain"
-	"github.com/iapmesh/iapmesh/node/internal/proxying/inflow"
+	"github.com/iapmesh/iapmesh/node/proxy/drain"
+	"github.com/iapmesh/iapmesh/node/proxy/internal/batch"
+	"github.com/iapmesh/iapmesh/node/proxy/internal/inflow"
+	"github.com/iapmesh/iapmesh/node/proxy/nat/entrance"
 )
 
 // Connection limits. There is no limit on the duration of a request or response, because applications decide

@@ -16,9 +16,9 @@ import (
 	"github.com/go-jose/go-jose/v4"
 
 	"github.com/iapmesh/iapmesh/audit"
-	"github.com/iapmesh/iapmesh/internal/auditfacts"
+	"github.com/iapmesh/iapmesh/audit/auditfacts"
 	"github.com/iapmesh/iapmesh/keyring"
-	"github.com/iapmesh/iapmesh/node/service"
+	"github.com/iapmesh/iapmesh/node/signin/service"
 )
 
 // servicesYAML defines the service ci, which authenticates with a key or with tokens from a CI platform.

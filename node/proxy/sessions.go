@@ -5,7 +5,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
-	"github.com/iapmesh/iapmesh/node/internal/proxying/drain"
+	"github.com/iapmesh/iapmesh/node/proxy/drain"
 )
 
 // Relay forwards connections between other proxies and proxies with dial_out.

@@ -7,9 +7,9 @@ import (
 	"golang.org/x/crypto/ssh"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/node/internal/gateway"
-	"github.com/iapmesh/iapmesh/node/internal/gateway/probe"
-	sshgateway "github.com/iapmesh/iapmesh/node/internal/gateway/ssh"
+	"github.com/iapmesh/iapmesh/node/proxy/gateway"
+	"github.com/iapmesh/iapmesh/node/proxy/gateway/probe"
+	sshgateway "github.com/iapmesh/iapmesh/node/proxy/gateway/ssh"
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 

@@ -4,7 +4,7 @@ import (
 	"io"
 	"net/http"
 
-	"github.com/iapmesh/iapmesh/node/internal/sshca"
+	"github.com/iapmesh/iapmesh/node/state/sshca"
 )
 
 // sshKeys returns the accessor for this node's SSH CAs and host key.

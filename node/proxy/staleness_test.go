@@ -9,7 +9,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/tunnel"
+	"github.com/iapmesh/iapmesh/node/proxy/tunnel"
 )
 
 // viewAge is a view's age that a test can change.

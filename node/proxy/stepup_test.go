@@ -15,8 +15,8 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/identity"
-	"github.com/iapmesh/iapmesh/internal/tunnel"
-	"github.com/iapmesh/iapmesh/node/session"
+	"github.com/iapmesh/iapmesh/node/proxy/tunnel"
+	"github.com/iapmesh/iapmesh/node/signin/session"
 )
 
 // mint returns a session cookie for ana, with the groups finance and staff, after change has modified the

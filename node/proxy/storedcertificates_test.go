@@ -10,12 +10,12 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/revision"
-	"github.com/iapmesh/iapmesh/internal/testkit/certtest"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/proxy"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
+	"github.com/iapmesh/iapmesh/testkit/certtest"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 // certificateStore is a fake store of certificate secrets, whose ciphertext is the plaintext. Its views

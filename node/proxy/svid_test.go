@@ -14,7 +14,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/bundle/spiffebundle"
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
-	"github.com/iapmesh/iapmesh/internal/testkit/certtest"
+	"github.com/iapmesh/iapmesh/testkit/certtest"
 )
 
 // svids creates the SPIFFE trust domain example.com. It returns the domain's bundle, and a function that

@@ -9,7 +9,7 @@ import (
 	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/target"
+	"github.com/iapmesh/iapmesh/node/resource/target"
 )
 
 // originForm converts an absolute-form request such as "GET https://host/path", which clients send to

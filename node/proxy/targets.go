@@ -8,7 +8,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/iapmesh/iapmesh/node/upstream"
+	"github.com/iapmesh/iapmesh/node/proxy/upstream"
 )
 
 // Target is an upstream, or a proxy of another region, to which this node sends the requests of some routes.

@@ -11,8 +11,8 @@ import (
 	semconv "go.opentelemetry.io/otel/semconv/v1.43.0"
 	"go.opentelemetry.io/otel/trace"
 
-	"github.com/iapmesh/iapmesh/internal/target"
-	"github.com/iapmesh/iapmesh/node/tracing"
+	"github.com/iapmesh/iapmesh/internal/tracing"
+	"github.com/iapmesh/iapmesh/node/resource/target"
 )
 
 // traced reports whether tracing is enabled, and if so ensures that x.span is set. The span is created on

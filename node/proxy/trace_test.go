@@ -11,8 +11,8 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	"github.com/iapmesh/iapmesh/audit"
-	"github.com/iapmesh/iapmesh/internal/testkit/otlp"
-	"github.com/iapmesh/iapmesh/node/tracing"
+	"github.com/iapmesh/iapmesh/internal/tracing"
+	"github.com/iapmesh/iapmesh/testkit/otlp"
 )
 
 const (

@@ -6,10 +6,10 @@ import (
 	"net/http"
 	"time"
 
+	"github.com/iapmesh/iapmesh/cluster/fleet/traffic"
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/node/internal/fleet/traffic"
-	"github.com/iapmesh/iapmesh/node/internal/gateway"
-	"github.com/iapmesh/iapmesh/node/internal/gateway/probe"
+	"github.com/iapmesh/iapmesh/node/proxy/gateway"
+	"github.com/iapmesh/iapmesh/node/proxy/gateway/probe"
 	"github.com/iapmesh/iapmesh/policy"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )

@@ -12,10 +12,10 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/cluster/fleet/traffic"
 	"github.com/iapmesh/iapmesh/keyring"
-	"github.com/iapmesh/iapmesh/node/internal/fleet/traffic"
-	"github.com/iapmesh/iapmesh/node/internal/gateway"
-	loginprobe "github.com/iapmesh/iapmesh/node/internal/gateway/probe"
+	"github.com/iapmesh/iapmesh/node/proxy/gateway"
+	loginprobe "github.com/iapmesh/iapmesh/node/proxy/gateway/probe"
 	"github.com/iapmesh/iapmesh/policy"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )

@@ -9,14 +9,14 @@ import (
 
 	"github.com/coder/websocket"
 
-	"github.com/iapmesh/iapmesh/internal/tunnel"
-	"github.com/iapmesh/iapmesh/node/internal/proxying/gate"
+	"github.com/iapmesh/iapmesh/node/proxy/gate"
+	"github.com/iapmesh/iapmesh/node/proxy/tunnel"
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// A user's client reaches a TCP application through a WebSocket, as described in package internal/tunnel. The
-// configuration, policies and audit log treat the whole connection as one CONNECT request to the route's path
-// (resource.TunnelPrefix). It is authorized and renewed like any other stream.
+// A user's client reaches a TCP application through a WebSocket, as described in package node/proxy/tunnel.
+// The configuration, policies and audit log treat the whole connection as one CONNECT request to the route's
+// path (resource.TunnelPrefix). It is authorized and renewed like any other stream.
 
 // wantsTunnel reports whether the request is a valid attempt to open a tunnel to a TCP application. If it
 // returns false, it has written a response.

@@ -13,8 +13,8 @@ import (
 
 	"github.com/coder/websocket"
 
-	"github.com/iapmesh/iapmesh/internal/tunnel"
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/proxy/tunnel"
 )
 
 // tcpRoutesYAML adds two TCP routes. The placeholder TCP is replaced with the port of the TCP application.

@@ -4,10 +4,10 @@ import (
 	"net/http"
 	"slices"
 
-	"github.com/iapmesh/iapmesh/internal/target"
-	"github.com/iapmesh/iapmesh/internal/tunnel"
-	"github.com/iapmesh/iapmesh/node/internal/proxying/gate"
+	"github.com/iapmesh/iapmesh/node/proxy/gate"
+	"github.com/iapmesh/iapmesh/node/proxy/tunnel"
 	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/resource/target"
 )
 
 // listPorts answers "iapmesh connect HOST" with the host's ports that the caller may connect to. If there are

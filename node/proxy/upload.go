@@ -8,8 +8,8 @@ import (
 	"sync"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/node/internal/proxying/inflow"
-	"github.com/iapmesh/iapmesh/node/internal/proxying/shed"
+	"github.com/iapmesh/iapmesh/node/proxy/internal/inflow"
+	"github.com/iapmesh/iapmesh/node/proxy/internal/shed"
 )
 
 // prepaidBytes is how much of the copy buffer, and how much unread data, an upload may use without an extra

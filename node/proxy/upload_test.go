@@ -18,9 +18,9 @@ import (
 	"golang.org/x/net/http2/hpack"
 
 	"github.com/iapmesh/iapmesh/audit"
-	"github.com/iapmesh/iapmesh/node/internal/proxying/inflow"
-	"github.com/iapmesh/iapmesh/node/internal/proxying/shed"
 	"github.com/iapmesh/iapmesh/node/proxy"
+	"github.com/iapmesh/iapmesh/node/proxy/internal/inflow"
+	"github.com/iapmesh/iapmesh/node/proxy/internal/shed"
 )
 
 // uploadMesh is a mesh whose front proxy has a real listener and a small memory budget. The routes "near"

@@ -1,6 +1,6 @@
 package proxy
 
-import "github.com/iapmesh/iapmesh/node/internal/proxying/shed"
+import "github.com/iapmesh/iapmesh/node/proxy/internal/shed"
 
 // Limiter returns the memory budget.
 func (p *Proxy) Limiter() *shed.Limiter { return p.limiter }

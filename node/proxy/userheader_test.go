@@ -5,8 +5,8 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/internal/identity"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
-	"github.com/iapmesh/iapmesh/node/session"
+	"github.com/iapmesh/iapmesh/node/signin/session"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 func TestUserHeaderNamesProviderIfRouteHasSeveral(t *testing.T) {

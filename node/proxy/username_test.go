@@ -10,8 +10,8 @@ import (
 
 	"github.com/iapmesh/iapmesh/client"
 	"github.com/iapmesh/iapmesh/internal/identity"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
-	"github.com/iapmesh/iapmesh/node/session"
+	"github.com/iapmesh/iapmesh/node/signin/session"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 // usernameRoutes starts with a field that extends the identity provider at the end of settingsYAML. The

@@ -11,9 +11,9 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/diag"
-	"github.com/iapmesh/iapmesh/node/internal/proxying/gate"
 	"github.com/iapmesh/iapmesh/node/proxy"
-	"github.com/iapmesh/iapmesh/node/upstream"
+	"github.com/iapmesh/iapmesh/node/proxy/gate"
+	"github.com/iapmesh/iapmesh/node/proxy/upstream"
 )
 
 // warningsLater creates a new proxy. The returned function advances the proxy's clock by a minute twice,

@@ -7,9 +7,9 @@ import (
 	"testing"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/policy"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 const adminServicesMesh = `

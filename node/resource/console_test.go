@@ -5,9 +5,9 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/internal/identity"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/policy"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 func TestInvalidConsoleHostsAndRolesAreRejected(t *testing.T) {

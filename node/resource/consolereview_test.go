@@ -6,10 +6,10 @@ import (
 	"testing"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/dev/mdm"
+	"github.com/iapmesh/iapmesh/dev/mdm"
 	"github.com/iapmesh/iapmesh/internal/identity"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 func TestReviewRefusesOrWarnsAboutFaultyConsoleSignInSettings(t *testing.T) {

@@ -9,7 +9,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/diag/finding"
-	"github.com/iapmesh/iapmesh/internal/headersecret"
+	"github.com/iapmesh/iapmesh/node/resource/headersecret"
 )
 
 // literalCredentials finds the credentials in the routes' request_headers.

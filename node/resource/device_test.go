@@ -12,7 +12,7 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/internal/identity"
-	"github.com/iapmesh/iapmesh/internal/testkit/certtest"
+	"github.com/iapmesh/iapmesh/testkit/certtest"
 )
 
 // seededCertificate returns a self-signed certificate whose key depends only on the seed.

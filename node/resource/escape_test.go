@@ -8,8 +8,8 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 // controlText clears a terminal and starts a new line.

@@ -7,7 +7,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/identity"
-	"github.com/iapmesh/iapmesh/internal/shorthand"
+	"github.com/iapmesh/iapmesh/node/resource/shorthand"
 	"github.com/iapmesh/iapmesh/policy"
 )
 

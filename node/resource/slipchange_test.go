@@ -5,8 +5,8 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/iapmesh/iapmesh/internal/testkit/tier"
 	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/testkit/tier"
 )
 
 func TestOnlyNewlyAddedRuleMistakesAreRefused(t *testing.T) {

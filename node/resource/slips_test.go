@@ -9,10 +9,10 @@ import (
 	"testing"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/testkit/cedartest"
-	"github.com/iapmesh/iapmesh/internal/testkit/tier"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/policy"
+	"github.com/iapmesh/iapmesh/testkit/cedartest"
+	"github.com/iapmesh/iapmesh/testkit/tier"
 )
 
 // baseMeshYAML defines every resource that the rules in these tests refer to, except for the routes.

@@ -15,7 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit/internal/objects"
 	"github.com/iapmesh/iapmesh/internal/credential"
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/testkit/buckettest"
+	"github.com/iapmesh/iapmesh/testkit/buckettest"
 )
 
 func config(s *buckettest.Storage, prefix string) objects.BucketConfig {

@@ -14,7 +14,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	"github.com/iapmesh/iapmesh/audit/internal/objects"
-	"github.com/iapmesh/iapmesh/internal/testkit/buckettest"
+	"github.com/iapmesh/iapmesh/testkit/buckettest"
 )
 
 // testStore is an empty store under test.

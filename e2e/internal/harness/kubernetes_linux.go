@@ -23,7 +23,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/iapmesh/iapmesh/internal/dev/ca"
+	"github.com/iapmesh/iapmesh/dev/ca"
 )
 
 // Settings of the machine that runs Kubernetes.

@@ -13,7 +13,7 @@ import (
 	"regexp"
 	"strings"
 
-	"github.com/iapmesh/iapmesh/internal/dev"
+	"github.com/iapmesh/iapmesh/dev"
 )
 
 // SignsInCommandLine runs iapmesh login with the given environment, and confirms the sign-in in the

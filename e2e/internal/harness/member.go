@@ -12,8 +12,8 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/iapmesh/iapmesh/internal/dev"
-	"github.com/iapmesh/iapmesh/internal/dev/app"
+	"github.com/iapmesh/iapmesh/dev"
+	"github.com/iapmesh/iapmesh/dev/app"
 )
 
 // UserName returns the name of the i-th user at a MixedMesh's identity provider.

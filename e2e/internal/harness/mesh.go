@@ -17,9 +17,9 @@ import (
 	"testing"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/dev"
-	"github.com/iapmesh/iapmesh/internal/dev/mesh"
-	"github.com/iapmesh/iapmesh/internal/profile"
+	"github.com/iapmesh/iapmesh/cluster/profile"
+	"github.com/iapmesh/iapmesh/dev"
+	"github.com/iapmesh/iapmesh/dev/mesh"
 )
 
 // endOfInstructions is the last sentence that every release of `iapmesh dev` prints when its mesh is ready.

@@ -19,9 +19,9 @@ import (
 
 	"github.com/coder/websocket"
 
-	"github.com/iapmesh/iapmesh/internal/dev"
-	"github.com/iapmesh/iapmesh/internal/dev/app"
-	"github.com/iapmesh/iapmesh/internal/dev/mesh"
+	"github.com/iapmesh/iapmesh/dev"
+	"github.com/iapmesh/iapmesh/dev/app"
+	"github.com/iapmesh/iapmesh/dev/mesh"
 )
 
 // RequestWithin is the timeout of a request.

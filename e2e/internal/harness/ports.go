@@ -10,8 +10,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/dev/mesh"
-	"github.com/iapmesh/iapmesh/node/nodetest"
+	"github.com/iapmesh/iapmesh/dev/mesh"
+	"github.com/iapmesh/iapmesh/testkit/nodetest"
 )
 
 // FreeAddress returns an address for another process to listen on, reserved until the test ends. A port
@@ -62,7 +62,7 @@ func ListensOn(t testing.TB, addresses ...string) {
 func ReserveBasePort(t testing.TB) int {
 	t.Helper()
 
-	// Start below the ephemeral ports, and below the ports of other packages' tests (node/nodetest/ports.go).
+	// Start below the ephemeral ports, and below the ports of other packages' tests (testkit/nodetest/ports.go).
 	for from := 2000; ; {
 		base, err := mesh.FreeBasePort(from)
 		if err != nil {
@@ -88,7 +88,7 @@ func ReserveBasePort(t testing.TB) int {
 func claimName(base int) string { return "@iapmesh-e2e-base-port-" + strconv.Itoa(base) }
 
 // overlapsClaim reports whether another test has reserved a base port whose ports overlap with those for
-// base. The offsets come from internal/dev/mesh/ports.go.
+// base. The offsets come from dev/mesh/ports.go.
 func overlapsClaim(base int) bool {
 	for _, distance := range []int{-3000, -2000, -1000, -500, 500, 1000, 2000, 3000} {
 		if c, err := net.Dial("unix", claimName(base+distance)); err == nil {

@@ -5,7 +5,7 @@
 //
 // [Spellings] lists the commands, and cmd/iapmesh/nounfirst.go registers them. Two other places spell
 // commands this way. The AWS module's start.sh must not change, but never runs them; see machines.tf. The
-// generator in internal/release/migrate/testdata does run them, because it also drives older releases.
+// generator in node/state/migrate/testdata does run them, because it also drives older releases.
 //
 // # Capability flags
 //
@@ -19,7 +19,7 @@
 //
 // # The client's check of old nodes
 //
-// Release 0.8 lacks peer.ProtoClient, so internal/profile/floor.go uses reflection to tell it from a release
+// Release 0.8 lacks peer.ProtoClient, so cluster/profile/floor.go uses reflection to tell it from a release
 // that is too old. The next release refuses every node without that protocol.
 //
 // # The audit-store feature

@@ -8,8 +8,8 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/testkit/certtest"
 	"github.com/iapmesh/iapmesh/internal/text/pemtext"
+	"github.com/iapmesh/iapmesh/testkit/certtest"
 )
 
 const bom = "\uFEFF"

@@ -5,7 +5,7 @@ import (
 	"errors"
 	"slices"
 
-	"github.com/iapmesh/iapmesh/internal/action"
+	"github.com/iapmesh/iapmesh/audit/action"
 	"github.com/iapmesh/iapmesh/internal/feature"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"

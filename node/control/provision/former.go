@@ -4,7 +4,7 @@ import (
 	"context"
 	"slices"
 
-	"github.com/iapmesh/iapmesh/internal/action"
+	"github.com/iapmesh/iapmesh/audit/action"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"

@@ -1,7 +1,7 @@
 package provision
 
 import (
-	"github.com/iapmesh/iapmesh/internal/action"
+	"github.com/iapmesh/iapmesh/audit/action"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 )

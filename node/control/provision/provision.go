@@ -11,10 +11,10 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/ratelimit"
-	"github.com/iapmesh/iapmesh/internal/token/jointoken"
+	"github.com/iapmesh/iapmesh/keyring/jointoken"
 	"github.com/iapmesh/iapmesh/node/control/rollout"
 	"github.com/iapmesh/iapmesh/node/control/secrets"
-	"github.com/iapmesh/iapmesh/node/internal/leader/operation"
+	"github.com/iapmesh/iapmesh/node/control/txn/operation"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )

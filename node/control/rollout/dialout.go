@@ -4,7 +4,7 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/cluster/health"
 	"github.com/iapmesh/iapmesh/internal/text/names"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/keyring"

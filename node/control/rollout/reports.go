@@ -5,15 +5,15 @@ import (
 	"sync"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/cluster/fleet/removal"
+	"github.com/iapmesh/iapmesh/cluster/health"
 	"github.com/iapmesh/iapmesh/internal/text/names"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/checks/links"
 	"github.com/iapmesh/iapmesh/node/control/txn"
-	"github.com/iapmesh/iapmesh/node/internal/config/certlist"
-	"github.com/iapmesh/iapmesh/node/internal/fleet/links"
-	"github.com/iapmesh/iapmesh/node/internal/fleet/removal"
 	"github.com/iapmesh/iapmesh/node/state"
+	"github.com/iapmesh/iapmesh/node/state/certlist"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 

@@ -3,8 +3,8 @@ package rollout
 import (
 	"sync"
 
-	"github.com/iapmesh/iapmesh/node/internal/config/rulewarn"
 	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/resource/rulewarn"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )

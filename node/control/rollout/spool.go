@@ -1,7 +1,7 @@
 package rollout
 
 import (
-	"github.com/iapmesh/iapmesh/internal/action"
+	"github.com/iapmesh/iapmesh/audit/action"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 

@@ -6,11 +6,11 @@ import (
 	"strings"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/action"
+	"github.com/iapmesh/iapmesh/audit/action"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
-	"github.com/iapmesh/iapmesh/node/internal/config/certlist"
 	"github.com/iapmesh/iapmesh/node/state"
+	"github.com/iapmesh/iapmesh/node/state/certlist"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -26,8 +26,8 @@ func isACME(s *keyring.Secret) bool {
 		strings.HasPrefix(s.Name, keyring.SecretACME)
 }
 
-// PutACME stores a file from node/acme as a secret of a recipient group. If everywhere is true, it waits up
-// to everywhereWithin for every live node to receive the file.
+// PutACME stores a file from node/control/acme as a secret of a recipient group. If everywhere is true, it
+// waits up to everywhereWithin for every live node to receive the file.
 func (s *Service) PutACME(ctx context.Context, group, name string, value []byte, everywhere bool) error {
 	at, err := s.store(ctx, "store "+name, plainSecret{group, name, value},
 		func(t *txn.Tx, stored *keyring.Secret) error {
@@ -67,10 +67,10 @@ func (s *Service) DeleteACME(ctx context.Context, group string, names []string) 
 	return err
 }
 
-// replaceCertificate makes node/acme obtain a new certificate with a new private key, because the current key
-// may be compromised. It deletes the certificate's metadata, which causes certmagic to request a new
-// certificate. Proxies serve the old certificate until then. It does nothing unless secret is a certificate's
-// private key.
+// replaceCertificate makes node/control/acme obtain a new certificate with a new private key, because the
+// current key may be compromised. It deletes the certificate's metadata, which causes certmagic to request a
+// new certificate. Proxies serve the old certificate until then. It does nothing unless secret is a
+// certificate's private key.
 func replaceCertificate(t *txn.Tx, secret *keyring.Secret) error {
 	site, ok := strings.CutSuffix(secret.Name, ".key")
 	if !ok || !strings.HasPrefix(secret.Name, certificateFiles) {

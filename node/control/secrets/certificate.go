@@ -8,10 +8,10 @@ import (
 	"github.com/iapmesh/iapmesh/internal/keypair"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/control/review/coverage"
 	"github.com/iapmesh/iapmesh/node/control/txn"
-	"github.com/iapmesh/iapmesh/node/internal/config/coverage"
-	"github.com/iapmesh/iapmesh/node/internal/config/storedcert"
 	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/state/storedcert"
 )
 
 // LostHosts returns the hosts that would have no certificate if a secret had the given value, or were deleted

@@ -3,11 +3,11 @@ package secrets
 import (
 	"context"
 
-	"github.com/iapmesh/iapmesh/internal/action"
+	"github.com/iapmesh/iapmesh/audit/action"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/control/txn"
-	"github.com/iapmesh/iapmesh/node/saml"
+	"github.com/iapmesh/iapmesh/node/signin/saml"
 	"github.com/iapmesh/iapmesh/node/state"
 )
 

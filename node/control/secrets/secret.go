@@ -6,7 +6,7 @@ import (
 	"fmt"
 	"io"
 
-	"github.com/iapmesh/iapmesh/internal/action"
+	"github.com/iapmesh/iapmesh/audit/action"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/keypair"
 	"github.com/iapmesh/iapmesh/internal/revision"
@@ -15,8 +15,8 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/control/txn"
-	"github.com/iapmesh/iapmesh/node/internal/leader/receipt"
-	"github.com/iapmesh/iapmesh/node/saml"
+	"github.com/iapmesh/iapmesh/node/control/txn/receipt"
+	"github.com/iapmesh/iapmesh/node/signin/saml"
 	"github.com/iapmesh/iapmesh/node/state"
 )
 

@@ -14,7 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/control/rollout"
 	"github.com/iapmesh/iapmesh/node/control/txn"
-	"github.com/iapmesh/iapmesh/node/internal/leader/operation"
+	"github.com/iapmesh/iapmesh/node/control/txn/operation"
 	"github.com/iapmesh/iapmesh/node/state"
 )
 

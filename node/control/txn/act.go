@@ -7,10 +7,10 @@ import (
 	"math"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/audit/action"
+	"github.com/iapmesh/iapmesh/cluster/callsource"
 	"github.com/iapmesh/iapmesh/cluster/store"
-	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/node/internal/admin/callsource"
 )
 
 // Act runs a transaction on the leader, to change the state or to prepare a response that contains secrets.

@@ -3,7 +3,7 @@ package txn
 import (
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/node/internal/leader/receipt"
+	"github.com/iapmesh/iapmesh/node/control/txn/receipt"
 )
 
 // checkReceipt returns an error if the stored receipt shows that another attempt of the same API call, such

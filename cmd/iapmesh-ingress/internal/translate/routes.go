@@ -15,10 +15,10 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/hostpattern"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
-	"github.com/iapmesh/iapmesh/internal/zonecheck"
 	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/resource/hostpattern"
+	"github.com/iapmesh/iapmesh/node/resource/zonecheck"
 )
 
 // maxIngressBytes limits the routes of one Ingress. Each route repeats the annotations, so a small Ingress

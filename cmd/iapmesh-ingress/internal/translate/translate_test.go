@@ -11,9 +11,9 @@ import (
 	"sigs.k8s.io/yaml"
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh-ingress/internal/translate"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
-	"github.com/iapmesh/iapmesh/internal/zonecheck"
 	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/resource/zonecheck"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 const (

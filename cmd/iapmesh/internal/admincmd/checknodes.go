@@ -8,7 +8,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
-	"github.com/iapmesh/iapmesh/internal/disruption"
+	"github.com/iapmesh/iapmesh/node/checks/disruption"
 )
 
 // NewCheckNodesCommand returns the command "iapmesh check nodes".

@@ -5,7 +5,7 @@ import (
 	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/diag"
-	"github.com/iapmesh/iapmesh/node/upstream"
+	"github.com/iapmesh/iapmesh/node/proxy/upstream"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 

@@ -5,7 +5,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/auditread/recordings"
+	"github.com/iapmesh/iapmesh/node/access/recordings"
 )
 
 func TestPartialSearchDoesNotClaimThatNoRecordingsMatch(t *testing.T) {

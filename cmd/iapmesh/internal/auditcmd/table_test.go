@@ -14,11 +14,11 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/audit/auditfacts"
+	"github.com/iapmesh/iapmesh/audit/auditsummary"
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
-	"github.com/iapmesh/iapmesh/internal/auditfacts"
-	"github.com/iapmesh/iapmesh/internal/auditsummary"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 type edit = func(*audit.Record)

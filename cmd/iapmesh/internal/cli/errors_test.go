@@ -6,10 +6,10 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/iapmesh/iapmesh/cluster/profile"
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/profile"
 )
 
 func TestRemedyForExpiredControlNodeDoesNotBlameProfile(t *testing.T) {

@@ -3,8 +3,8 @@ package cli
 import (
 	"os"
 
+	"github.com/iapmesh/iapmesh/cluster/profile"
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/profile"
 )
 
 // NewProfilePath returns the path for a new profile, and fails if the profile exists.

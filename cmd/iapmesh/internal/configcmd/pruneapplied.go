@@ -8,13 +8,12 @@ import (
 	"strings"
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
-	"github.com/iapmesh/iapmesh/internal/confighistory"
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
-	"github.com/iapmesh/iapmesh/internal/requirement"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/resource/confighistory"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -83,7 +82,7 @@ func (a *applyRun) noteOthersWork(
 
 // requirementRoute returns the route that r protects if r is an MFA or device requirement created in the
 // console, or "" otherwise.
-func requirementRoute(r *iapmeshv1.Resource) string { return requirement.Route(cedarOf(r)) }
+func requirementRoute(r *iapmeshv1.Resource) string { return resource.RouteOfRequirement(cedarOf(r)) }
 
 // noteOtherAuthor prints a note if a resource that a Service manages was last changed by someone else.
 func noteOtherAuthor(ctx context.Context, c *cli.Context, r *iapmeshv1.Resource, service string) error {

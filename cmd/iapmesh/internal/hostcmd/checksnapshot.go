@@ -7,9 +7,9 @@ import (
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/snapshotfile"
 	"github.com/iapmesh/iapmesh/node"
 	"github.com/iapmesh/iapmesh/node/bootstrap"
+	"github.com/iapmesh/iapmesh/node/control/restore/snapshotfile"
 )
 
 // checkedSnapshot is the result of "check --snapshot" for a snapshot that can be restored.

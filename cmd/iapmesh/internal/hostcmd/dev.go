@@ -10,7 +10,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
-	"github.com/iapmesh/iapmesh/internal/dev/mesh"
+	"github.com/iapmesh/iapmesh/dev/mesh"
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 

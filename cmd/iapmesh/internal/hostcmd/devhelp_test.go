@@ -7,7 +7,7 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
-	"github.com/iapmesh/iapmesh/internal/dev/mesh"
+	"github.com/iapmesh/iapmesh/dev/mesh"
 )
 
 func TestBasePortHelpMatchesHighestPortThatDevUses(t *testing.T) {

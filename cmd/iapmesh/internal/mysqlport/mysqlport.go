@@ -15,8 +15,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/tunnel"
-	"github.com/iapmesh/iapmesh/internal/wire/mysqlwire"
+	"github.com/iapmesh/iapmesh/node/proxy/gateway/mysqlwire"
+	"github.com/iapmesh/iapmesh/node/proxy/tunnel"
 )
 
 const loginWait = time.Minute

@@ -9,8 +9,8 @@ import (
 	"testing/synctest"
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/mysqlport"
-	"github.com/iapmesh/iapmesh/internal/tunnel"
-	"github.com/iapmesh/iapmesh/internal/wire/mysqlwire"
+	"github.com/iapmesh/iapmesh/node/proxy/gateway/mysqlwire"
+	"github.com/iapmesh/iapmesh/node/proxy/tunnel"
 )
 
 const (

@@ -4,7 +4,7 @@ import (
 	"errors"
 	"net"
 
-	"github.com/iapmesh/iapmesh/internal/tunnel"
+	"github.com/iapmesh/iapmesh/node/proxy/tunnel"
 )
 
 // Admit implements tunnel.Guard by calling Accept.

@@ -18,7 +18,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/wire/pgwire"
+	"github.com/iapmesh/iapmesh/node/proxy/gateway/pgwire"
 )
 
 const loginWait = time.Minute

@@ -5,7 +5,7 @@
 // deadlocked or shutting down.
 //
 // Importing net/http/pprof also registers its handlers on http.DefaultServeMux. This package is internal to
-// the command, so that programs that import package node do not get those handlers, and internal/repocheck
+// the command, so that programs that import package node do not get those handlers, and testkit/repocheck
 // verifies that none of our servers uses that mux.
 package pprofserver
 

@@ -14,7 +14,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/pprofserver"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 const patience = 2 * time.Minute

@@ -9,8 +9,8 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/setup"
-	"github.com/iapmesh/iapmesh/internal/dev/ca"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/dev/ca"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 // consoleListen has a fixed port so that the test provider can know the redirect URI in advance. No test

@@ -10,8 +10,8 @@ import (
 	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/node/login"
 	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/signin/login"
 )
 
 // Interview prompts for the missing fields of a plan, and checks each answer before asking the next question.

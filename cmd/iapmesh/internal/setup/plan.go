@@ -15,7 +15,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/shorthand"
+	"github.com/iapmesh/iapmesh/node/resource/shorthand"
 )
 
 // Special answer values, and the defaults of the Linux package.

@@ -6,7 +6,7 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/setup"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 // offlinePlan compiles, and has a preset provider, so checking its --allow answer needs no network.

@@ -9,8 +9,8 @@ import (
 	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/text/names"
-	"github.com/iapmesh/iapmesh/node/login"
 	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/signin/login"
 )
 
 func (in *Interview) checkProvider(context.Context) (string, error) {

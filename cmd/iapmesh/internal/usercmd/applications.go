@@ -11,9 +11,9 @@ import (
 	"golang.org/x/term"
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/cmd/internal/userclient"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
-	"github.com/iapmesh/iapmesh/node/login/loginapi"
-	"github.com/iapmesh/iapmesh/node/userclient"
+	"github.com/iapmesh/iapmesh/node/signin/login/loginapi"
 )
 
 // NewApplicationsCommand returns the command "iapmesh get applications".

@@ -6,7 +6,7 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
-	"github.com/iapmesh/iapmesh/node/login/loginapi"
+	"github.com/iapmesh/iapmesh/node/signin/login/loginapi"
 )
 
 func TestApplicationsFitTerminalWithoutCuttingCommands(t *testing.T) {

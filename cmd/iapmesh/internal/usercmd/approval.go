@@ -9,10 +9,10 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/cmd/internal/userclient"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
-	"github.com/iapmesh/iapmesh/node/login/loginapi"
-	"github.com/iapmesh/iapmesh/node/userclient"
+	"github.com/iapmesh/iapmesh/node/signin/login/loginapi"
 )
 
 // ApprovalCommands returns the commands that approvers use to review access requests.

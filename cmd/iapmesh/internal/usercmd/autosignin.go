@@ -10,11 +10,11 @@ import (
 	"strings"
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/cmd/internal/userclient"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/system"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/internal/text/shell"
-	"github.com/iapmesh/iapmesh/node/userclient"
 )
 
 // withLogin runs a call that needs the user's login. If the login is missing or has ended and a person is

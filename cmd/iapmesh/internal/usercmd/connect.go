@@ -17,12 +17,12 @@ import (
 	"golang.org/x/time/rate"
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/cmd/internal/userclient"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/text/shell"
-	"github.com/iapmesh/iapmesh/internal/tunnel"
 	"github.com/iapmesh/iapmesh/internal/wire/scheme"
+	"github.com/iapmesh/iapmesh/node/proxy/tunnel"
 	"github.com/iapmesh/iapmesh/node/resource"
-	"github.com/iapmesh/iapmesh/node/userclient"
 )
 
 // NewConnectCommand returns the command "iapmesh connect".

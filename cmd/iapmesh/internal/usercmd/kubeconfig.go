@@ -14,9 +14,9 @@ import (
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/kubeconfig"
+	"github.com/iapmesh/iapmesh/cmd/internal/userclient"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/text/shell"
-	"github.com/iapmesh/iapmesh/node/userclient"
 )
 
 // execCredentialVersion is the API version of Kubernetes credential plugins:

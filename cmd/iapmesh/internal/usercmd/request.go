@@ -8,12 +8,12 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/cmd/internal/userclient"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/internal/wait"
-	"github.com/iapmesh/iapmesh/node/login/loginapi"
-	"github.com/iapmesh/iapmesh/node/userclient"
+	"github.com/iapmesh/iapmesh/node/signin/login/loginapi"
 )
 
 // NewRequestCommand returns the command "iapmesh request".

@@ -3,7 +3,7 @@ package usercmd
 import (
 	"testing"
 
-	"github.com/iapmesh/iapmesh/node/login/loginapi"
+	"github.com/iapmesh/iapmesh/node/signin/login/loginapi"
 )
 
 func TestSecondApproverSeesDurationGrantedByFirst(t *testing.T) {

@@ -15,7 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/keyring"
-	"github.com/iapmesh/iapmesh/node/service"
+	"github.com/iapmesh/iapmesh/node/signin/service"
 )
 
 // connectionTokenTTL is the lifetime of the token that is signed for a connection. The connection ends with

@@ -11,22 +11,22 @@ import (
 
 	"google.golang.org/grpc"
 
-	"github.com/iapmesh/iapmesh/internal/auditread"
+	"github.com/iapmesh/iapmesh/audit/auditread"
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/text/shell"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/access"
+	"github.com/iapmesh/iapmesh/node/console/internal/configedit"
 	"github.com/iapmesh/iapmesh/node/console/internal/policyview"
 	"github.com/iapmesh/iapmesh/node/console/internal/statusview"
 	"github.com/iapmesh/iapmesh/node/console/internal/trafficview"
 	"github.com/iapmesh/iapmesh/node/console/internal/ui"
 	"github.com/iapmesh/iapmesh/node/console/internal/web"
-	"github.com/iapmesh/iapmesh/node/internal/config/configedit"
-	"github.com/iapmesh/iapmesh/node/internal/signin/directory"
 	"github.com/iapmesh/iapmesh/node/resource"
-	"github.com/iapmesh/iapmesh/node/signins"
+	"github.com/iapmesh/iapmesh/node/signin/directory"
+	"github.com/iapmesh/iapmesh/node/signin/signins"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 

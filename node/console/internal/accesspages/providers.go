@@ -9,13 +9,13 @@ import (
 	"sync"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/cluster/health"
 	"github.com/iapmesh/iapmesh/node/console/internal/statusview"
 	"github.com/iapmesh/iapmesh/node/console/internal/ui"
 	"github.com/iapmesh/iapmesh/node/console/internal/web"
-	"github.com/iapmesh/iapmesh/node/internal/signin/directory"
-	"github.com/iapmesh/iapmesh/node/internal/signin/idpclient"
 	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/signin/directory"
+	"github.com/iapmesh/iapmesh/node/signin/idpclient"
 )
 
 type providersPage struct {

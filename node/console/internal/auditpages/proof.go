@@ -10,7 +10,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/iapmesh/iapmesh/audit"
-	"github.com/iapmesh/iapmesh/internal/auditlog/verify"
+	"github.com/iapmesh/iapmesh/audit/verify"
 	"github.com/iapmesh/iapmesh/node/console/internal/auditview"
 	"github.com/iapmesh/iapmesh/node/console/internal/ui"
 	"github.com/iapmesh/iapmesh/node/console/internal/web"

@@ -13,15 +13,15 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/collect"
-	"github.com/iapmesh/iapmesh/internal/auditread/replay"
-	"github.com/iapmesh/iapmesh/internal/auditread/transcript"
+	"github.com/iapmesh/iapmesh/audit/replay"
+	"github.com/iapmesh/iapmesh/audit/searchlog"
+	"github.com/iapmesh/iapmesh/audit/transcript"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/text/shell"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/console/internal/auditview"
 	"github.com/iapmesh/iapmesh/node/console/internal/ui"
 	"github.com/iapmesh/iapmesh/node/console/internal/web"
-	"github.com/iapmesh/iapmesh/node/internal/admin/searchlog"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 

@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
-	"github.com/iapmesh/iapmesh/internal/auditread/transcript"
+	"github.com/iapmesh/iapmesh/audit/transcript"
 	"github.com/iapmesh/iapmesh/node/console/internal/ui"
 )
 

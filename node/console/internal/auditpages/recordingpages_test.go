@@ -9,10 +9,10 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
-	"github.com/iapmesh/iapmesh/internal/auditread/recordings"
-	"github.com/iapmesh/iapmesh/internal/auditread/replay"
-	"github.com/iapmesh/iapmesh/internal/auditread/transcript"
+	"github.com/iapmesh/iapmesh/audit/replay"
+	"github.com/iapmesh/iapmesh/audit/transcript"
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/access/recordings"
 	"github.com/iapmesh/iapmesh/node/console/internal/web/webtest"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )

@@ -7,8 +7,8 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
-	"github.com/iapmesh/iapmesh/internal/auditfacts"
-	"github.com/iapmesh/iapmesh/internal/auditsummary"
+	"github.com/iapmesh/iapmesh/audit/auditfacts"
+	"github.com/iapmesh/iapmesh/audit/auditsummary"
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/wire/scheme"
 	"github.com/iapmesh/iapmesh/node/access"

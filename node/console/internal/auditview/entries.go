@@ -8,7 +8,7 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/iapmesh/iapmesh/audit"
-	"github.com/iapmesh/iapmesh/internal/auditread/transcript"
+	"github.com/iapmesh/iapmesh/audit/transcript"
 	"github.com/iapmesh/iapmesh/node/access"
 	"github.com/iapmesh/iapmesh/node/console/internal/web"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"

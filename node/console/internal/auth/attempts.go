@@ -8,7 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/node/console/internal/session"
 	"github.com/iapmesh/iapmesh/node/console/internal/web"
-	"github.com/iapmesh/iapmesh/node/login"
+	"github.com/iapmesh/iapmesh/node/signin/login"
 )
 
 const (

@@ -15,8 +15,8 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/ratelimit"
 	"github.com/iapmesh/iapmesh/node/console/internal/web"
-	"github.com/iapmesh/iapmesh/node/internal/admin/adminsession"
-	"github.com/iapmesh/iapmesh/node/login"
+	"github.com/iapmesh/iapmesh/node/signin/adminsession"
+	"github.com/iapmesh/iapmesh/node/signin/login"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 

@@ -7,11 +7,11 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/iapmesh/iapmesh/internal/page"
 	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/node/console/internal/web"
-	"github.com/iapmesh/iapmesh/node/internal/admin/adminsession"
-	"github.com/iapmesh/iapmesh/node/internal/config/privatekeys"
-	"github.com/iapmesh/iapmesh/node/page"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/signin/adminsession"
 )
 
 // maxExpiredForms limits how many forms from clients without a valid session are held in memory at a time.
@@ -62,7 +62,7 @@ func returnForm(r *web.Request, signIn string) bool {
 	}{SignIn: signIn, Path: r.URL.EscapedPath(), Fields: r.PostForm}
 	for _, values := range r.PostForm {
 		for _, value := range values {
-			if privatekeys.In([]byte(value)) {
+			if resource.HasPrivateKey([]byte(value)) {
 				return false
 			}
 			if strings.Contains(value, "\n") {

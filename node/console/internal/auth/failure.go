@@ -11,11 +11,11 @@ import (
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/page"
 	"github.com/iapmesh/iapmesh/internal/text/shell"
 	"github.com/iapmesh/iapmesh/node/console/internal/web"
-	"github.com/iapmesh/iapmesh/node/internal/signin/idpclient"
-	"github.com/iapmesh/iapmesh/node/login"
-	"github.com/iapmesh/iapmesh/node/page"
+	"github.com/iapmesh/iapmesh/node/signin/idpclient"
+	"github.com/iapmesh/iapmesh/node/signin/login"
 )
 
 // refuseSignIn refuses a request from an unknown user that has not passed a rate limit. Anyone can send any

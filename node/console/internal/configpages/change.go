@@ -14,19 +14,18 @@ import (
 
 	"google.golang.org/grpc"
 
-	"github.com/iapmesh/iapmesh/internal/confighistory"
 	"github.com/iapmesh/iapmesh/internal/diag/confirm"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/access"
 	"github.com/iapmesh/iapmesh/node/console/internal/auditview"
+	"github.com/iapmesh/iapmesh/node/console/internal/configedit"
 	"github.com/iapmesh/iapmesh/node/console/internal/policyview"
 	"github.com/iapmesh/iapmesh/node/console/internal/ui"
 	"github.com/iapmesh/iapmesh/node/console/internal/web"
-	"github.com/iapmesh/iapmesh/node/internal/config/configedit"
-	"github.com/iapmesh/iapmesh/node/internal/config/privatekeys"
-	"github.com/iapmesh/iapmesh/node/internal/signin/directory"
 	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/resource/confighistory"
+	"github.com/iapmesh/iapmesh/node/signin/directory"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -195,7 +194,7 @@ func unappliedPage(heading string, file []byte, links ...ui.Cell) *web.Page {
 	lead := "Review the history, then open the form again."
 	if len(file) > 0 {
 		lead = "Copy what you need from your YAML below. " + lead
-		p.Commands = []ui.Cell{{Label: "Your YAML", Text: ui.Printable(string(privatekeys.Hide(file)))}}
+		p.Commands = []ui.Cell{{Label: "Your YAML", Text: ui.Printable(string(resource.HidePrivateKeys(file)))}}
 	}
 	return newPage(heading, lead, "iapmesh history", p)
 }

@@ -10,16 +10,15 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/headersecret"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/internal/text/shell"
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/console/internal/configedit"
 	"github.com/iapmesh/iapmesh/node/console/internal/ui"
 	"github.com/iapmesh/iapmesh/node/console/internal/web"
-	"github.com/iapmesh/iapmesh/node/internal/config/configedit"
-	"github.com/iapmesh/iapmesh/node/internal/config/privatekeys"
 	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/resource/headersecret"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -183,7 +182,7 @@ func validate(r *web.Request, change proposal) error {
 func (f *configForm) keepInput(value func(string) string) (err error) {
 	for _, field := range f.Fields {
 		text := value(field.Name)
-		field.Value = string(privatekeys.Hide([]byte(text)))
+		field.Value = string(resource.HidePrivateKeys([]byte(text)))
 		if field.Value != text {
 			field.Error, err = "Do not enter a private key: the configuration is not secret.", errInFields
 		}
@@ -319,7 +318,7 @@ func editNotes(r *web.Request, refs ...resource.Ref) (notes []string) {
 	managed := loadManagers(r)
 	for _, ref := range refs {
 		notes = append(notes, managed.notes(ref)...)
-		if privatekeys.In(r.View.Config.Document(ref).JSON) {
+		if resource.HasPrivateKey(r.View.Config.Document(ref).JSON) {
 			notes = append(notes, ref.String()+" contains a private key, which the console hides. To change the "+
 				"resource, first remove the key's placeholder from its YAML.")
 		}

@@ -12,14 +12,13 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/console/internal/session"
 	"github.com/iapmesh/iapmesh/node/console/internal/web"
-	"github.com/iapmesh/iapmesh/node/internal/config/privatekeys"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 // Only older releases could store a private key, so this test builds its view by hand.
@@ -42,7 +41,7 @@ func TestFormsNeverShowOrOverwritePrivateKey(t *testing.T) {
 		Changes: []*iapmeshv1.ResourceChange{{Kind: "Route", Name: "old", Action: "delete", Before: docs[1].JSON}}}))
 	for _, shown := range []any{download.Body.String(), editor, deletion} {
 		text := string(must.Get(json.Marshal(shown)))
-		if strings.Contains(text, "TOPSECRET") || !strings.Contains(text, privatekeys.Placeholder) {
+		if strings.Contains(text, "TOPSECRET") || !strings.Contains(text, resource.PrivateKeyPlaceholder) {
 			t.Errorf("the output shows the private key or lacks its placeholder: %s", text)
 		}
 	}

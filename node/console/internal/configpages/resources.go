@@ -9,13 +9,12 @@ import (
 	"strconv"
 	"strings"
 
-	"github.com/iapmesh/iapmesh/internal/confighistory"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/node/console/internal/configedit"
 	"github.com/iapmesh/iapmesh/node/console/internal/ui"
 	"github.com/iapmesh/iapmesh/node/console/internal/web"
-	"github.com/iapmesh/iapmesh/node/internal/config/configedit"
-	"github.com/iapmesh/iapmesh/node/internal/config/privatekeys"
 	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/resource/confighistory"
 )
 
 func showResources(r *web.Request) (*web.Page, error) {
@@ -165,7 +164,7 @@ func (h *handlers) downloadProposal(r *web.Request) {
 		r.Fail(err)
 		return
 	}
-	sendYAML(r, "change.yaml", privatekeys.Hide(file))
+	sendYAML(r, "change.yaml", resource.HidePrivateKeys(file))
 }
 
 // withExportLines inserts exportLines above each document of a file that replaces an existing resource.

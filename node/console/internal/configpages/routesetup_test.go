@@ -4,7 +4,7 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/cluster/health"
 	"github.com/iapmesh/iapmesh/node/console/internal/web/webtest"
 	"github.com/iapmesh/iapmesh/node/resource"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"

@@ -4,8 +4,8 @@ import (
 	"fmt"
 	"strings"
 
+	"github.com/iapmesh/iapmesh/cluster/health"
 	"github.com/iapmesh/iapmesh/internal/diag"
-	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/console/internal/statusview"
 	"github.com/iapmesh/iapmesh/node/console/internal/ui"

@@ -5,7 +5,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/iapmesh/iapmesh/node/internal/fleet/traffic"
+	"github.com/iapmesh/iapmesh/cluster/fleet/traffic"
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 

@@ -6,8 +6,8 @@ import (
 	"strings"
 	"time"
 
+	"github.com/iapmesh/iapmesh/internal/page"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
-	"github.com/iapmesh/iapmesh/node/page"
 )
 
 // ChartData is a time series with one value per interval.

@@ -6,7 +6,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/iapmesh/iapmesh/node/page"
+	"github.com/iapmesh/iapmesh/internal/page"
 )
 
 // Values of Cell.State. Each has a color and a shape, and is always accompanied by text.

@@ -7,7 +7,7 @@ import (
 	"unicode/utf8"
 
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
-	"github.com/iapmesh/iapmesh/node/internal/config/configedit"
+	"github.com/iapmesh/iapmesh/node/console/internal/configedit"
 )
 
 // Printable replaces control characters, which untrusted text could use to hide or reorder a page's content.

@@ -8,9 +8,9 @@ import (
 	"strings"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/auditsummary"
+	"github.com/iapmesh/iapmesh/audit/auditsummary"
+	"github.com/iapmesh/iapmesh/cluster/health"
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/internal/text/shell"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/console/internal/auditview"

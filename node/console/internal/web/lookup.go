@@ -10,8 +10,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/console/internal/ui"
-	"github.com/iapmesh/iapmesh/node/internal/admin/adminsession"
-	"github.com/iapmesh/iapmesh/node/internal/signin/directory"
+	"github.com/iapmesh/iapmesh/node/signin/adminsession"
+	"github.com/iapmesh/iapmesh/node/signin/directory"
 	"github.com/iapmesh/iapmesh/node/state"
 )
 

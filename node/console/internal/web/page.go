@@ -10,8 +10,8 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/page"
 	"github.com/iapmesh/iapmesh/node/console/internal/ui"
-	"github.com/iapmesh/iapmesh/node/page"
 )
 
 // Timeouts and size limits for console requests.

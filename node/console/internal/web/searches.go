@@ -7,7 +7,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/iapmesh/iapmesh/audit"
-	"github.com/iapmesh/iapmesh/node/internal/admin/searchlog"
+	"github.com/iapmesh/iapmesh/audit/searchlog"
 )
 
 // RecordSearch records that this session read the audit log. Aggregators cannot record it, because they see

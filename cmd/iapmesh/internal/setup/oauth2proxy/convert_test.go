@@ -15,8 +15,8 @@ import (
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/setup"
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/setup/oauth2proxy"
 	"github.com/iapmesh/iapmesh/internal/identity"
-	"github.com/iapmesh/iapmesh/internal/target"
 	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/resource/target"
 	"github.com/iapmesh/iapmesh/policy"
 )
 

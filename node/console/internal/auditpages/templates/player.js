@@ -1,4 +1,4 @@
-// Plays the frames that the server has rendered: internal/auditread/replay/film.go has their form. Recorded text reaches the
+// Plays the frames that the server has rendered: audit/replay/film.go has their form. Recorded text reaches the
 // page only as textContent. Without this script, the page has the transcript.
 (() => {
   const [player, screen, play, seek, clock, speed, skip, marks, ticks, transcript] =

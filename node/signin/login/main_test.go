@@ -1,0 +1,12 @@
+package login_test
+
+import (
+	"testing"
+
+	"github.com/iapmesh/iapmesh/testkit/tier"
+)
+
+func TestMain(m *testing.M) {
+	tier.SetMeshDefaults()
+	m.Run()
+}
