@@ -158,10 +158,7 @@ func Load(ref string) (*Profile, error) {
 
 // Parse decodes the contents of a profile file.
 func Parse(data []byte) (*Profile, error) {
-	data, err := usertext.Decode(data)
-	if err != nil {
-		return nil, err
-	}
+	data = usertext.Decode(data)
 	if err := fileformat.CheckJSON(data, version); err != nil {
 		return nil, err
 	}

@@ -79,10 +79,7 @@ func commentsWith(prefix, file string, data []byte, docs []Document) ([]comment,
 		firstLines[i], _ = strconv.Atoi(line)
 	}
 
-	data, err := usertext.Decode(data)
-	if err != nil {
-		return nil, fault.New(fault.Invalid, "%s: %w", file, err)
-	}
+	data = usertext.Decode(data)
 
 	var found []comment
 	n := 0

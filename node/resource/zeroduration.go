@@ -112,7 +112,7 @@ func FileWarnings(file string, data []byte) []string { return finding.Texts(File
 
 // FileFindings is like [FileWarnings], but returns structured results.
 func FileFindings(file string, data []byte) (warnings finding.List) {
-	text, _ := usertext.Decode(data)
+	text := usertext.Decode(data)
 	fields := slices.DeleteFunc(append(slices.Clone(zeroDurations), zeroApprovals), func(z zeroDuration) bool {
 		return !regexp.MustCompile(z.key + `["']?\s*:\s*["']?[-+.]?0`).Match(text)
 	})

@@ -28,11 +28,7 @@ func fileText(file string, data []byte, limits Limits) (string, error) {
 		return "", fmt.Errorf("%s: too long (%d bytes; the limit is %d)", file, len(data), limits.File)
 	}
 
-	data, err := usertext.Decode(data)
-	if err != nil {
-		return "", fmt.Errorf("%s: %w", file, err)
-	}
-	text := string(data)
+	text := string(usertext.Decode(data))
 
 	line, column := 1, 0
 	for i, r := range text {
@@ -40,7 +36,7 @@ func fileText(file string, data []byte, limits Limits) (string, error) {
 		switch {
 		case r == '\n':
 			line, column = line+1, 0
-		case r == utf8.RuneError && !strings.HasPrefix(text[i:], string(utf8.RuneError)):
+		case r == 0, r == utf8.RuneError && !strings.HasPrefix(text[i:], string(utf8.RuneError)):
 			return "", &Problem{file, line, column, "not UTF-8: save the file as UTF-8"}
 		case r < ' ' && r != '\t', r == 0xFFFE, r == 0xFFFF:
 			return "", &Problem{file, line, column, fmt.Sprintf("remove the control character %U", r)}

@@ -25,13 +25,11 @@ func TestReadNormalizesEncodingsAndLineEndings(t *testing.T) {
 	windows := "\uFEFF" + strings.ReplaceAll(clean, "\n", "\r\n")
 
 	for name, saved := range map[string]string{
-		"BOM and CRLF":         windows,
-		"CR":                   strings.ReplaceAll(clean, "\n", "\r"),
-		"joined files":         strings.Replace(clean, "\n", "\n\uFEFF", 1),
-		"UTF-16LE":             inUTF16(binary.LittleEndian, windows),
-		"UTF-16BE":             inUTF16(binary.BigEndian, windows),
-		"UTF-16LE without BOM": inUTF16(binary.LittleEndian, clean),
-		"UTF-16BE without BOM": inUTF16(binary.BigEndian, clean),
+		"BOM and CRLF": windows,
+		"CR":           strings.ReplaceAll(clean, "\n", "\r"),
+		"joined files": strings.Replace(clean, "\n", "\n\uFEFF", 1),
+		"UTF-16LE":     inUTF16(binary.LittleEndian, windows),
+		"UTF-16BE":     inUTF16(binary.BigEndian, windows),
 	} {
 		if got, err := usertext.Read("f", strings.NewReader(saved), 100); err != nil || string(got) != clean {
 			t.Errorf("%s: Read = %q, %v; want the normalized text", name, got, err)
@@ -42,21 +40,11 @@ func TestReadNormalizesEncodingsAndLineEndings(t *testing.T) {
 	}
 }
 
-func TestReadErrorsNameUnsupportedEncoding(t *testing.T) {
+func TestReadRefusesOversizedInput(t *testing.T) {
 	t.Parallel()
-	wide := inUTF16(binary.LittleEndian, "\uFEFF# a")
-	for saved, want := range map[string]string{
-		"\xff\xfe\x00\x00a\x00\x00\x00": "f: it is UTF-32",
-		"a: 1\n" + wide:                 "f: line 2 is UTF-16",
-		wide + "a: 12\n":                "f: it starts as UTF-16",
-		wide + "a":                      "f: it starts as UTF-16",
-		wide + "\x3d\xd8":               "f: it starts as UTF-16",
-		strings.Repeat("a", 101):        "f: more than 100 bytes",
-	} {
-		_, err := usertext.Read("f", strings.NewReader(saved), 100)
-		if err == nil || !strings.Contains(err.Error(), want) {
-			t.Errorf("Read(%q): got error %v, want one containing %q", saved, err, want)
-		}
+	_, err := usertext.Read("f", strings.NewReader(strings.Repeat("a", 101)), 100)
+	if err == nil || err.Error() != "f: more than 100 bytes" {
+		t.Errorf("Read: got error %v, want one that names the file and the limit", err)
 	}
 }
 
@@ -73,16 +61,4 @@ func TestSecretLeavesBinaryDataUnchanged(t *testing.T) {
 			}
 		}
 	}
-}
-
-func FuzzDecode(f *testing.F) {
-	for _, seed := range []string{"a\r\n", "\xff\xfea\x00", "\xfe\xff\xd8\x3d", "\uFEFFa"} {
-		f.Add([]byte(seed))
-	}
-	f.Fuzz(func(t *testing.T, data []byte) {
-		text, err := usertext.Decode(data)
-		if err == nil && (bytes.ContainsRune(text, '\r') || bytes.HasPrefix(text, []byte("\uFEFF"))) {
-			t.Fatalf("Decode(%q) = %q, want no carriage return and no byte order mark", data, text)
-		}
-	})
 }

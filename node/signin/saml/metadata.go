@@ -9,17 +9,16 @@ import (
 	"crypto/x509"
 	"encoding/asn1"
 	"encoding/base64"
-	"encoding/binary"
 	"encoding/xml"
 	"errors"
 	"fmt"
 	"io"
 	"slices"
 	"strings"
-	"unicode/utf16"
-	"unicode/utf8"
 
 	"github.com/crewjam/saml"
+	"golang.org/x/text/encoding/unicode"
+	"golang.org/x/text/transform"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/text/lazy"
@@ -71,7 +70,11 @@ func (e entity) speaksSAML2() bool {
 var declaration = lazy.MustCompile(`<\?xml\s[^>]*\?>`) // never modified
 
 func readEntities(body []byte) (all []entity, err error) {
-	for d := xml.NewDecoder(bytes.NewReader(declaration.Compiled().ReplaceAll(toUTF8(body), nil))); ; {
+	// The declaration becomes wrong when a file is pasted into a resource, so only a BOM selects UTF-16. Other
+	// encodings keep their certificates and URLs, which are ASCII. These decoders never fail.
+	body, _, _ = transform.Bytes(unicode.BOMOverride(unicode.UTF8.NewDecoder()), body)
+
+	for d := xml.NewDecoder(bytes.NewReader(declaration.Compiled().ReplaceAll(body, nil))); ; {
 		token, err := d.Token()
 		if errors.Is(err, io.EOF) {
 			return all, nil
@@ -92,33 +95,6 @@ func readEntities(body []byte) (all []entity, err error) {
 		e.ID = strings.TrimSpace(e.ID)
 		all = append(all, e)
 	}
-}
-
-// toUTF8 converts metadata to UTF-8. It detects the encoding from the bytes, because the XML declaration
-// becomes wrong when a file is pasted into a resource. Input that is neither UTF-8 nor UTF-16 is read as
-// ISO-8859-1, which also preserves the ASCII certificates and URLs of other encodings.
-func toUTF8(body []byte) []byte {
-	var order binary.ByteOrder
-	switch start := string(body[:min(2, len(body))]); {
-	case start == "\xff\xfe", start == "<\x00":
-		order = binary.LittleEndian
-	case start == "\xfe\xff", start == "\x00<":
-		order = binary.BigEndian
-	case utf8.Valid(body):
-		return body
-	default:
-		var text []byte
-		for _, b := range body {
-			text = utf8.AppendRune(text, rune(b))
-		}
-		return text
-	}
-
-	units := make([]uint16, len(body)/2)
-	for i := range units {
-		units[i] = order.Uint16(body[2*i:])
-	}
-	return []byte(string(utf16.Decode(units)))
 }
 
 // pemLine matches the PEM header and footer, which some administrators paste along with a certificate.

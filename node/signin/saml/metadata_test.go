@@ -55,7 +55,7 @@ func TestBadMetadataEntryDoesNotAffectOthers(t *testing.T) {
 		"ISO-8859-1":       {text: encoded(charmap.ISO8859_1.NewEncoder().String, "ISO-8859-1")},
 		"windows-1252":     {text: encoded(charmap.Windows1252.NewEncoder().String, "windows-1252")},
 		"UTF-16":           {text: encoded(unicode.UTF16(unicode.LittleEndian, unicode.UseBOM).NewEncoder().String, "UTF-16")},
-		"UTF-16BE":         {text: encoded(unicode.UTF16(unicode.BigEndian, unicode.IgnoreBOM).NewEncoder().String, "UTF-16BE")},
+		"UTF-16BE":         {text: encoded(unicode.UTF16(unicode.BigEndian, unicode.UseBOM).NewEncoder().String, "UTF-16BE")},
 		"pasted, as UTF-8": {text: encoded(unicode.UTF8BOM.NewEncoder().String, "utf-16")},
 		"PEM":              {text: strings.NewReplacer("<X509Certificate>", "<X509Certificate>-----BEGIN CERTIFICATE-----\n", "</X509Certificate>", "\n-----END CERTIFICATE-----</X509Certificate>").Replace(good)},
 		"a damaged certificate": {text: before("<KeyDescriptor", key("<X509Data><X509Certificate>AAAA</X509Certificate></X509Data>")),

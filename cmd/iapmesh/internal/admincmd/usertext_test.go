@@ -23,6 +23,20 @@ func TestSecretValueNormalizesTextAndKeepsBinary(t *testing.T) {
 	}
 }
 
+func TestSecretValueRefusesTextInUnsupportedEncoding(t *testing.T) {
+	t.Parallel()
+	for name, file := range map[string]string{
+		"UTF-16 without a BOM": "a\x00b\x00",
+		"UTF-16 after UTF-8":   "ab\n\xff\xfec\x00d\x00",
+		"UTF-32":               "\xff\xfe\x00\x00a\x00\x00\x00",
+	} {
+		_, err := secretValue(cli.New(strings.NewReader(""), io.Discard, io.Discard), "f", []byte(file))
+		if err == nil || !strings.Contains(err.Error(), "encoding") {
+			t.Errorf("%s: got error %v, want one about the encoding", name, err)
+		}
+	}
+}
+
 func TestSecretValueMentionsPFXForBinaryFile(t *testing.T) {
 	t.Parallel()
 	for _, file := range []string{"0\x82\x0a\x01\x00S\x00h\x00o\x00p", "0\x82\x0a\x01"} { // with and without a name

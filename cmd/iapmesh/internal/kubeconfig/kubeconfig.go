@@ -67,11 +67,7 @@ func merge(text []byte, additions []*yaml.Node) ([]byte, error) {
 
 	var out bytes.Buffer
 	if file.Line == 0 && len(bytes.TrimSpace(text)) > 0 { // the file has only comments, which the parser drops
-		comments, err := usertext.Decode(text)
-		if err != nil {
-			return nil, err
-		}
-		out.Write(append(comments, '\n'))
+		out.Write(append(usertext.Decode(text), '\n'))
 	}
 
 	encoder := yaml.NewEncoder(&out)
