@@ -42,7 +42,7 @@ type Filter struct {
 	RequestID     string // a full ID, or a prefix of at least audit.ShortID characters
 	SessionID     string // a full ID or a prefix, like RequestID
 	Source        netip.Prefix
-	Path          string // matches the path and everything below it
+	Path          string // matches the path and everything below it; may be percent-encoded
 	// Text matches anything that User, RequestID, SessionID, Source, Path, Route or ProvisioningKeys would
 	// match, the records of the device or SSH fleet server with this name, and requests for this host or URL.
 	// If Kind is Events, it matches statements and commands that contain the text, instead of the route.
@@ -132,7 +132,8 @@ func (f *Filter) readings() []Filter {
 	case network.IsValid():
 		return []Filter{{Source: network}}
 	case f.Text[0] == '/':
-		return []Filter{{Path: f.Text}}
+		path, _, _ := strings.Cut(f.Text, "?") // records have no query
+		return []Filter{{Path: path}}
 	}
 
 	keys := setOf(f.textKeys)
@@ -264,7 +265,7 @@ func (f *Filter) matches(r *audit.Record, facts *auditfacts.Facts) bool {
 		(beginsID(facts.Session, f.SessionID) || beginsID(facts.TargetSession, f.SessionID)) &&
 		// A refusal count has a network as its source, so test for overlap.
 		(!f.Source.IsValid() || f.Source.Overlaps(facts.Source)) &&
-		(f.Path == "" || isAtOrBelow(r.Path, f.Path))
+		(f.Path == "" || f.matchesPath(r.Path))
 }
 
 // matchesUser reports whether a record matches f.User. It also compares the subject exactly as stored,
@@ -331,7 +332,7 @@ func textNeedle(text string) needle {
 
 func (f *Filter) needles() []needle {
 	all := []needle{userNeedle(f.User), needleOf(f.Route), needleOf(f.Decision),
-		needleOf(shortened(f.RequestID)), needleOf(f.SessionID), needleOf(strings.TrimSuffix(f.Path, "/"))}
+		needleOf(shortened(f.RequestID)), needleOf(f.SessionID), f.pathNeedle()}
 	switch f.Kind {
 	// No needle, because records stored with another kind can also match.
 	case audit.KindForged, audit.KindOutcome:

@@ -2,6 +2,8 @@ package collect
 
 import (
 	"crypto/sha256"
+	"net/url"
+	"slices"
 	"strings"
 
 	"github.com/iapmesh/iapmesh/audit/internal/index"
@@ -16,6 +18,37 @@ const (
 // endsSegment reports whether a byte ends a path segment. The path of a refused request may have parameters,
 // as in "/invoices;jsessionid=".
 func endsSegment(b byte) bool { return b == '/' || b == ';' }
+
+// spellings returns the forms in which records hold a path that a user has copied from a URL. A record has
+// the decoded path, unless the request was refused for its path.
+func spellings(asked string) []string {
+	if decoded, err := url.PathUnescape(asked); err == nil && decoded != asked {
+		return []string{asked, decoded}
+	}
+	return []string{asked}
+}
+
+// matchesPath reports whether a record's path is at or below any spelling of f.Path.
+func (f *Filter) matchesPath(path string) bool {
+	return slices.ContainsFunc(spellings(f.Path), func(asked string) bool { return isAtOrBelow(path, asked) })
+}
+
+// pathNeedle returns the needle for f.Path.
+func (f *Filter) pathNeedle() needle {
+	prefixes := spellings(f.Path)
+	for i, asked := range prefixes {
+		prefixes[i] = strings.TrimSuffix(asked, "/")
+	}
+	return needleOf(prefixes...)
+}
+
+// pathClause returns the index lookups for f.Path.
+func (f *Filter) pathClause() (c clause) {
+	for _, asked := range spellings(f.Path) {
+		c = append(c, pathProbes(asked)...)
+	}
+	return c
+}
 
 // isAtOrBelow reports whether a record's path is asked, or is below it. pathProbes must select the same
 // paths.

@@ -70,6 +70,30 @@ func TestIndexFindsPathsOfEveryDepthAndSpelling(t *testing.T) {
 	check("index file")
 }
 
+func TestSearchFindsPathAsBrowserShowsIt(t *testing.T) {
+	t.Parallel()
+	all := []string{"/a b/c", "/café", "/100%", "/a%2Fb", "/other"}
+	a := newArchiveFixture(t, nil)
+	requestsFor(all).send(t, a.Aggregator, 0, len(all))
+
+	check := func(stage string) {
+		for asked, want := range map[string]string{
+			"/a%20b": "/a b/c", "/caf%C3%A9": "/café", "/100%25": "/100%", "/100%": "/100%", "/a%2Fb": "/a%2Fb",
+		} {
+			for _, f := range []collect.Filter{{Path: asked}, {Text: asked + "?x=1"}, {Text: "https://wiki.example.com" + asked}} {
+				if got := entries(t, a.Aggregator, f); len(got) != 1 || got[0].Record.Path != want {
+					t.Errorf("%s: path %q, text %q: got %v, want the request for %s", stage, f.Path, f.Text,
+						summarizeEntries(got), want)
+				}
+			}
+		}
+	}
+
+	check("open segment")
+	a.archive(t, 2*time.Hour)
+	check("index file")
+}
+
 func TestSearchForPathOrHostReadsOnlyPacksWithResults(t *testing.T) {
 	t.Parallel()
 	const records = 1000

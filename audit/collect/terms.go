@@ -362,7 +362,7 @@ func (f *Filter) clauses() (all []clause) {
 	add(f.lacks != 0, lacking(f.lacks))
 	add(f.server != "", exactly(termServer, f.server))
 	add(f.host != "", exactly(termHost, f.host))
-	add(f.Path != "", pathProbes(f.Path)...)
+	add(f.Path != "", f.pathClause()...)
 	add(f.device != "", exactly(termDevice, f.device))
 	add(f.region != "", exactly(termRegion, f.region))
 	add(f.errors, exactly(termResult, resultError))
