@@ -143,7 +143,7 @@ func exhausted(k *Key) error {
 	for i, u := range last {
 		by[i] = u.Node + " (" + u.Name + ") at " + stamp(u.At)
 	}
-	return fault.New(fault.Exhausted, "key %s: all its uses are taken: %d of %d, the last one by %s", k.ID,
+	return fault.New(fault.Exhausted, "key %s: all its uses are taken: %d of %d, most recently by %s", k.ID,
 		k.Uses, k.MaxUses,
 		strings.Join(by, ", "))
 }

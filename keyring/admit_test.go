@@ -162,7 +162,7 @@ func TestExhaustedKeyErrorNamesLastJoinedNodeAndTime(t *testing.T) {
 	}
 
 	_, err = keyring.AdmitJoin(k, joinFacts(func(f *keyring.JoinFacts) { f.Now = now.Add(time.Hour) }))
-	wantRefusal(t, err, fault.Exhausted, "all its uses are taken: 1 of 1, the last one by n-1 (edge-1) at 2026-11-23T12:00:00Z")
+	wantRefusal(t, err, fault.Exhausted, "all its uses are taken: 1 of 1, most recently by n-1 (edge-1) at 2026-11-23T12:00:00Z")
 }
 
 func TestUnlimitedKeyKeepsOnlyRecentUses(t *testing.T) {

@@ -314,7 +314,7 @@ func TestRepeatedJoinIsIdempotent(t *testing.T) {
 	}
 
 	_, err = w.Provision.Join(t.Context(), newJoiner(t, secret, "web-2", "eu-west").attempt())
-	wantKind(t, "another one", err, fault.Exhausted, "1 of 1, the last one by "+j.id()+" (web-1) at")
+	wantKind(t, "another one", err, fault.Exhausted, "1 of 1, most recently by "+j.id()+" (web-1) at")
 
 	w.clock.advance(48 * time.Hour)
 	w.eventually("the unconfirmed node has left the mesh", func() bool { return w.node(j).State == keyring.NodeLeft })

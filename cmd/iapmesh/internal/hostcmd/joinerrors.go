@@ -39,8 +39,8 @@ func explainJoin(err error) error {
 				"or the CA that the key pins: ask for a new key (iapmesh issue key).")
 	case fault.Unavailable:
 		return cli.Hint(err,
-			"Check that a control node is listening at the --join addresses and that no firewall is blocking "+
-				"this machine.")
+			"Check that the mesh has a leader (iapmesh status), that a control node is listening at the --join "+
+				"addresses, and that no firewall is blocking this machine.")
 	}
 	return err
 }
