@@ -17,8 +17,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/text/escape"
 	"github.com/iapmesh/iapmesh/internal/text/names"
-	"github.com/iapmesh/iapmesh/internal/text/phrase"
 )
 
 // Set is one immutable, compiled generation of policies. Its methods are safe for concurrent use.
@@ -302,7 +302,7 @@ func (c *compiler) text(in CedarPolicy) {
 	}
 	list, err := cedar.NewPolicyListFromBytes(in.File, []byte(in.Cedar))
 	if err != nil {
-		c.bad(what, "%s", phrase.Escape(err.Error())) // the parser repeats the token without quoting it
+		c.bad(what, "%s", escape.Line(err.Error())) // the parser repeats the token without quoting it
 		return
 	}
 	if len(list) == 0 {

@@ -13,8 +13,8 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/text/escape"
 	"github.com/iapmesh/iapmesh/internal/text/names"
-	"github.com/iapmesh/iapmesh/internal/text/phrase"
 )
 
 // shortForm compiles one item. It collects every problem; the policy is used only if there is none.
@@ -371,7 +371,7 @@ func checkQualified(t types.EntityType, id string) error {
 		hint = " (for an email address, use emails or principal.email)"
 	}
 	return fault.New(fault.Invalid, "%s %.80q: the identity provider is missing: write it as PROVIDER/%s%s",
-		strings.ToLower(string(t)), id, phrase.Escape(strings.Trim(id, "/")), hint)
+		strings.ToLower(string(t)), id, escape.Line(strings.Trim(id, "/")), hint)
 }
 
 func cedarDuration[D interface{ Milliseconds() int64 }](d D) string {

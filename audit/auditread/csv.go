@@ -16,6 +16,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/auditfacts"
+	"github.com/iapmesh/iapmesh/internal/text/escape"
 )
 
 // In CSV output, each record is one line. Every cell goes through writeRow, so that no spreadsheet interprets
@@ -112,20 +113,6 @@ func writeRow(w io.Writer, row []string) error {
 	return err
 }
 
-// escaped replaces the characters that could end a cell or line, or reorder text, with escapes such as
-// \u000a.
-func escaped(text string) string {
-	var out strings.Builder
-	for _, r := range text { // invalid UTF-8 becomes U+FFFD
-		if unicode.IsControl(r) || unicode.In(r, unicode.Bidi_Control, unicode.Zl, unicode.Zp) {
-			fmt.Fprintf(&out, `\u%04x`, r)
-		} else {
-			out.WriteRune(r)
-		}
-	}
-	return out.String()
-}
-
 // formulaSigns are the characters that start a formula, including their full-width and small forms, which
 // some spreadsheets convert.
 const formulaSigns = "=+-@\uff1d\uff0b\uff0d\uff20\ufe66\ufe62\ufe63\ufe6b\u2212"
@@ -143,7 +130,7 @@ func CSVText(text string) string {
 // many locales, spreadsheets split lines at semicolons and ignore the quotes around a cell, so each part
 // between semicolons is treated as a cell. Tabs and line breaks, which also split cells, are escaped.
 func withoutFormulas(text string) string {
-	parts := strings.Split(escaped(text), ";")
+	parts := strings.Split(escape.Line(text), ";")
 	for i, part := range parts {
 		visible := strings.TrimLeftFunc(part, func(r rune) bool {
 			return r == '"' || unicode.IsSpace(r) || unicode.Is(unicode.Cf, r)

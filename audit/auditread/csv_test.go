@@ -72,8 +72,8 @@ func TestCSVRowIncludesJoinDetails(t *testing.T) {
 func formulaInjectionCases() map[string]string {
 	return map[string]string{
 		"=1+1": "'=1+1", "+1": "'+1", "-1": "'-1", "@SUM(A1)": "'@SUM(A1)", "＝1": "'＝1", "＠A": "'＠A",
-		"  =1": "'  =1", "\u00a0\u3000=1": "'\u00a0\u3000=1", "\ufeff\u200b=1": "'\ufeff\u200b=1",
-		"\t=1": `\u0009=1`, "\r=1": `\u000d=1`, "a\n=1": `a\u000a=1`, "a\t=1": `a\u0009=1`,
+		"  =1": "'  =1", "\u00a0\u3000=1": "'\u00a0\u3000=1", "\ufeff\u200b=1": `\ufeff\u200b=1`,
+		"\t=1": `\t=1`, "\r=1": `\r=1`, "a\n=1": `a\n=1`, "a\t=1": `a\t=1`,
 		"/a;=1;+2": "/a;'=1;'+2", `/a;"=1`: `/a;'"=1`, "/a; -1": "/a;' -1", `"=1"`: `'"=1"`,
 		"a,=1": "a,=1", `a",=1`: `a",=1`, "/a;v=1": "/a;v=1",
 	}

@@ -16,6 +16,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/auditfacts"
+	"github.com/iapmesh/iapmesh/internal/text/escape"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 )
 
@@ -37,7 +38,7 @@ type Names struct {
 func Of(r *audit.Record, names Names) string {
 	r = audit.Complete(r)
 	s := summary{record: r, facts: auditfacts.Of(r), names: names}
-	return phrase.Escape(s.sentence())
+	return escape.Line(s.sentence())
 }
 
 // summary holds the inputs of one sentence.

@@ -185,7 +185,7 @@ func TestOfSummarizesRecords(t *testing.T) {
 			"action=revoke.user", "block=yes", "doubt=it names another node")},
 
 		// User-supplied text is not interpreted, and cannot send control sequences to a terminal.
-		{`Removed node px-1: <b>n1</b> 1h0m0s %s\n\x1b[2J\u202e`,
+		{`Removed node px-1: <b>n1</b> 1h0m0s %s\n\u001b[2J\u202e`,
 			change("node.remove", "node=n1", "reason=<b>n1</b> 1h0m0s %s\n\x1b[2J\u202e")},
 		{"Removed a node: " + strings.Repeat("x", 200) + "…",
 			change("node.remove", "reason="+strings.Repeat("x", 5000))},

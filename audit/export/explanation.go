@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	"github.com/iapmesh/iapmesh/audit/collect"
+	"github.com/iapmesh/iapmesh/internal/text/escape"
 	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 )
@@ -50,7 +51,7 @@ func explanation(text string, request *http.Request, sent []collect.Entry) strin
 		return word
 	})
 
-	return phrase.Escape(text)
+	return escape.Line(text)
 }
 
 // credentialsIn lists the bearer token of a request, and the parts of its URL that could be API keys.

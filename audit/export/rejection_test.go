@@ -23,7 +23,7 @@ func TestExportErrorIncludesReceiversExplanation(t *testing.T) {
 			`400 Bad Request: {"message":"entry too far behind"}`},
 		"a failure":          {403, "no access to\n  this index\n", "403 Forbidden: no access to this index"},
 		"no explanation":     {400, " \n", "400 Bad Request"},
-		"control characters": {400, "a\x1b[2Jb\x00\u202e\xff", `Request: a\x1b[2Jb\x00\u202e` + "\ufffd"},
+		"control characters": {400, "a\x1b[2Jb\x00\u202e\xff", `Request: a\u001b[2Jb\u0000\u202e\xff`},
 		"a long text":        {422, strings.Repeat("x", 1<<20), "Entity: " + strings.Repeat("x", 500) + "…"},
 	} {
 		t.Run(name, func(t *testing.T) {

@@ -22,6 +22,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/transcript"
+	"github.com/iapmesh/iapmesh/internal/text/escape"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 )
 
@@ -184,7 +185,7 @@ func (r *Renderer) note(text, mark string) {
 }
 
 func oneLine(text string) string {
-	return strings.ReplaceAll(transcript.Escape([]byte(text)), "\n", " ")
+	return strings.ReplaceAll(escape.Lines(text), "\n", " ")
 }
 
 func (r *Renderer) resize(rec *audit.Record) {
@@ -231,7 +232,7 @@ func (r *Renderer) event(rec *audit.Record) {
 
 	r.note(note, mark)
 	for line := range strings.Lines(text) {
-		r.each(Line{At: r.at, Kind: Command, Text: transcript.Escape([]byte(strings.TrimSuffix(line, "\n")))})
+		r.each(Line{At: r.at, Kind: Command, Text: escape.Lines(strings.TrimSuffix(line, "\n"))})
 	}
 }
 
@@ -278,7 +279,7 @@ func (r *Renderer) endPlain() {
 	if ended {
 		text = bytes.TrimSuffix(text, []byte("\r"))
 	}
-	r.each(Line{At: r.at, Kind: Shown, Text: transcript.Escape(text)})
+	r.each(Line{At: r.at, Kind: Shown, Text: escape.Lines(string(text))})
 	r.partial = r.partial[:0]
 }
 

@@ -169,7 +169,7 @@ func TestTranscriptRendersTerminalSequencesAndEvents(t *testing.T) {
 			event("input", "ls\n", "channel", "1"), event("output", "a\x1b[2K\r\n\nb"), event("output", "c"),
 			event("cut", "")},
 			"[iapmesh: command channel=1]\n> sh\n> id\n[iapmesh: input channel=1]\n| ls\n[iapmesh: output]\n" +
-				"| a\\x1b[2K\n| \n| bc\n[iapmesh: the rest was not recorded]"},
+				"| a\\u001b[2K\n| \n| bc\n[iapmesh: the rest was not recorded]"},
 		"a command beside a terminal": {[]piece{prints("$ ls\r\n$ "), event("command", "", "command", "id"),
 			event("output", "root\n"), prints("w\r\n")}, "| $ ls\n| $\n[iapmesh: command]\n> id\n| root\n| $ w"},
 		"SQL": {[]piece{event("statement", "", "statement", "1", "sql", "select $1\n  from t"),

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"slices"
 	"strconv"
-	"strings"
 	"time"
 	"unicode"
 	"unicode/utf8"
@@ -14,7 +13,7 @@ import (
 	"github.com/charmbracelet/x/ansi"
 	"github.com/charmbracelet/x/ansi/parser"
 
-	"github.com/iapmesh/iapmesh/audit/transcript"
+	"github.com/iapmesh/iapmesh/internal/text/escape"
 )
 
 // The emulator never receives the user's raw bytes, because it blocks when answering a query, repeats and
@@ -159,7 +158,7 @@ func (t *terminal) endString() {
 		t.lastString = text
 		t.showEnded()
 		t.each(Line{At: t.now, Kind: Erased,
-			Text: "control string: " + strings.ReplaceAll(transcript.Escape(t.text), "\n", `\n`)})
+			Text: "control string: " + escape.Line(string(t.text))})
 	}
 	t.text = t.text[:0]
 }

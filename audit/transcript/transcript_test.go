@@ -116,7 +116,7 @@ func TestTextWriterEscapesOutputAndNotesMissingPieces(t *testing.T) {
 		missing bool
 	}{
 		"escaped": {from: []*aggregator{aggregatorWith(out(1, "<b>\x1b]0;\u009b\u202e\xff\rü\r"), out(2, "\n\xe2"), end(3))},
-			want: `<b>\x1b]0;\u009b\u202e\xff\rü` + "\n" + `\xe2` + "\n"},
+			want: `<b>\u001b]0;\u009b\u202e\xff\rü` + "\n" + `\xe2` + "\n"},
 		"copies and parts": {from: []*aggregator{aggregatorWith(out(1, "a"), changed(out(2, "b"), stripped)),
 			aggregatorWith(out(2, "b"), out(3, "c"), out(2, "b"), end(4))}, want: "abc\n"},
 		"a gap": {from: []*aggregator{aggregatorWith(out(1, "a"), out(3, "c"), end(4))}, missing: true,

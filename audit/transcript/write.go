@@ -8,12 +8,14 @@ import (
 	"maps"
 	"slices"
 	"strconv"
+	"strings"
 	"time"
 	"unicode"
 	"unicode/utf16"
 	"unicode/utf8"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/text/escape"
 )
 
 // EventFullText is the event whose content is part of a masked SQL statement's full text, including literals.
@@ -163,7 +165,7 @@ func (w *Writer) release() {
 func (w *Writer) note(text string) {
 	w.release()
 	w.input = ""
-	escaped := appendText(nil, []byte(text))
+	escaped := []byte(escape.Lines(text))
 	if w.cast {
 		w.event("m", escaped)
 		return
@@ -178,7 +180,7 @@ func (w *Writer) show(data []byte) {
 	switch {
 	case len(data) == 0:
 	case !w.cast:
-		w.showText(appendText(nil, bytes.ReplaceAll(data, []byte("\r\n"), []byte("\n"))))
+		w.showText([]byte(escape.Lines(strings.ReplaceAll(string(data), "\r\n", "\n"))))
 	case w.input != "":
 		w.event("i", data)
 	default:
@@ -216,25 +218,4 @@ func (w *Writer) event(code string, data []byte) {
 		}
 	}
 	w.buf = append(w.buf, "\"]\n"...)
-}
-
-// Escape escapes control characters and invalid UTF-8 in the same way as NewText.
-func Escape(data []byte) string { return string(appendText(nil, data)) }
-
-// appendText appends data to b, escaping all non-printable characters except tabs and newlines.
-func appendText(b, data []byte) []byte {
-	for len(data) > 0 {
-		r, size := utf8.DecodeRune(data)
-		switch {
-		case r == utf8.RuneError && size == 1:
-			b = fmt.Appendf(b, `\x%02x`, data[0])
-		case r == '\n' || r == '\t' || unicode.IsGraphic(r):
-			b = append(b, data[:size]...)
-		default:
-			quoted := strconv.QuoteRune(r)
-			b = append(b, quoted[1:len(quoted)-1]...)
-		}
-		data = data[size:]
-	}
-	return b
 }

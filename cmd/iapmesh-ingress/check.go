@@ -15,7 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/cmd/iapmesh-ingress/internal/kube"
 	"github.com/iapmesh/iapmesh/cmd/iapmesh-ingress/internal/translate"
 	"github.com/iapmesh/iapmesh/internal/secretpath"
-	"github.com/iapmesh/iapmesh/internal/text/phrase"
+	"github.com/iapmesh/iapmesh/internal/text/escape"
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
@@ -72,7 +72,7 @@ func check(args []string, stdin io.Reader, stdout, stderr io.Writer) int {
 	for _, ing := range cluster.Ingresses {
 		if err := cluster.Ambiguities(ing, zones); err != nil {
 			closed++
-			fmt.Fprintln(stdout, phrase.Escape(translate.Key(ing)+": "+translate.Describe(err)))
+			fmt.Fprintln(stdout, escape.Line(translate.Key(ing)+": "+translate.Describe(err)))
 		}
 	}
 

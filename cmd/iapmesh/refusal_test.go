@@ -34,7 +34,7 @@ func TestRequestIDOnErrorPageFindsAuditRecordWithReason(t *testing.T) {
 				"allow it in group dev/finance"},
 		"a provider that refuses": {nodetest.SignInHost, "/.iapmesh/callback?error=access_denied&error_description=" +
 			"not+assigned%1b%5b31m%0ahere&state=" + attempt, `refused at the sign-in to auth.localhost: ` +
-			`provider dev answered access_denied: not assigned\u001b[31m\u000ahere`},
+			`provider dev answered access_denied: not assigned\u001b[31m\nhere`},
 		"another browser": {nodetest.SignInHost, "/.iapmesh/callback?code=x&state=" + strings.Repeat("7", 8) +
 			strings.Repeat("A", 26), "this browser did not begin this sign-in"},
 		"a steering path":    {nodetest.FinanceHost, "/a%1b%5b2J", "GET billing.localhost/a%1b%5b2J: This request is not valid"},

@@ -7,7 +7,7 @@ import (
 	"net/http"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/text/phrase"
+	"github.com/iapmesh/iapmesh/internal/text/escape"
 )
 
 // The kinds of objects that appear only in errors.
@@ -33,7 +33,7 @@ type FieldProblem struct {
 }
 
 // Error escapes unprintable characters, because the path and the detail can contain the user's text.
-func (p *FieldProblem) Error() string { return phrase.Escape(p.Path + p.Detail.Error()) }
+func (p *FieldProblem) Error() string { return escape.Line(p.Path + p.Detail.Error()) }
 func (p *FieldProblem) Unwrap() error { return p.Detail }
 
 // located is an error with a location prefix, as returned by [At].
@@ -48,7 +48,7 @@ func (l *located) WithoutLocation() string { return WithoutLocation(l.error) }
 
 // At prefixes the message of err with a location, such as "mesh.yaml:3" or "Route/wiki". The location is
 // escaped, because it can contain a name that is not valid.
-func At(location string, err error) error { return &located{err, phrase.Escape(location)} }
+func At(location string, err error) error { return &located{err, escape.Line(location)} }
 
 // WithoutLocation returns the message of one error from [fault.List], without its location prefixes.
 func WithoutLocation(problem error) string {

@@ -311,7 +311,7 @@ func TestReportCellsStayTextInSpreadsheets(t *testing.T) {
 
 	var file bytes.Buffer
 	must.Do(t, f.report(t).WriteCSV(&file))
-	if row := must.Get(csv.NewReader(&file).ReadAll())[1]; row[1] != "'=1+1@example.com" || row[7] != `x;'+1\u000a` {
+	if row := must.Get(csv.NewReader(&file).ReadAll())[1]; row[1] != "'=1+1@example.com" || row[7] != `x;'+1\n` {
 		t.Errorf("CSV row = %q, want its formulas escaped", row)
 	}
 }

@@ -20,8 +20,8 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/escape"
 	"github.com/iapmesh/iapmesh/internal/text/names"
-	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/internal/text/units"
 )
 
@@ -240,7 +240,7 @@ func validHead(ref Ref, kind string) error {
 
 func validName(field, name string) error {
 	// The field's path can contain a map key from the resource.
-	return fault.About(names.Valid(phrase.Escape(field), name), diag.Field.Ref(field))
+	return fault.About(names.Valid(escape.Line(field), name), diag.Field.Ref(field))
 }
 
 // Duration is a time.Duration that is encoded in Go's syntax, such as "30s" or "12h". Zero means unset.

@@ -4,7 +4,6 @@ package phrase
 
 import (
 	"fmt"
-	"strconv"
 	"strings"
 	"time"
 
@@ -94,20 +93,6 @@ func Clip(text string, limit int) string {
 		return text
 	}
 	return strings.ToValidUTF8(text[:limit], "") + "…"
-}
-
-// Escape writes unprintable characters as in a Go string, such as \x1b or \n, and replaces invalid UTF-8. The
-// result is one line that cannot control a terminal. Escaping it again changes nothing.
-func Escape(text string) string {
-	var b strings.Builder
-	for _, r := range text {
-		if strconv.IsPrint(r) {
-			b.WriteRune(r)
-		} else {
-			b.WriteString(strings.Trim(strconv.QuoteRune(r), "'"))
-		}
-	}
-	return b.String()
 }
 
 // SetSecret returns the command that stores a secret, for use in a remedy. For a regional secret, name must

@@ -31,8 +31,6 @@ func TestPhraseFormatsCountsDurationsAndCommands(t *testing.T) {
 		{phrase.Command("auth0/a|b", "it's", ""), `iapmesh 'auth0/a|b' 'it'\''s' ''`},
 		{phrase.Clip("abc", 3), "abc"},
 		{phrase.Clip("abä", 3), "ab…"},
-		{phrase.Escape("ä\x1b[2J\n\u009b\u202e\xff"), `ä\x1b[2J\n\u009b\u202e` + "\uFFFD"},
-		{phrase.Escape(`"a\n" isn't b`), `"a\n" isn't b`},
 	} {
 		if c[0] != c[1] {
 			t.Errorf("formatted phrase = %q, want %q", c[0], c[1])

@@ -6,7 +6,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/iapmesh/iapmesh/internal/text/phrase"
+	"github.com/iapmesh/iapmesh/internal/text/escape"
 	"github.com/iapmesh/iapmesh/internal/text/shell"
 )
 
@@ -62,7 +62,7 @@ func TestShellsReadQuotedWordsUnchanged(t *testing.T) {
 
 			for i, word := range words {
 				quoted := shell.Quote(word)
-				if phrase.Escape(quoted) != quoted {
+				if escape.Line(quoted) != quoted {
 					t.Errorf("Quote(%q) = %q, want only printable characters", word, quoted)
 				}
 

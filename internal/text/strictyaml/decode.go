@@ -12,8 +12,8 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/escape"
 	"github.com/iapmesh/iapmesh/internal/text/names"
-	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/internal/text/units"
 )
 
@@ -55,7 +55,7 @@ type Problem struct {
 
 // WithoutLocation returns the message without its position, for [diag.WithoutLocation]. It escapes
 // unprintable characters, because a field's path can contain keys from the file.
-func (p *Problem) WithoutLocation() string { return phrase.Escape(p.Text) }
+func (p *Problem) WithoutLocation() string { return escape.Line(p.Text) }
 
 // Error returns the message, prefixed with the position if the file has a name.
 func (p *Problem) Error() string {

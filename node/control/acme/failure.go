@@ -12,6 +12,7 @@ import (
 	"github.com/caddyserver/certmagic"
 	"github.com/mholt/acmez/v3/acme"
 
+	"github.com/iapmesh/iapmesh/internal/text/escape"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 )
 
@@ -127,7 +128,7 @@ func describe(err error) string {
 		text = "the CA requires an external account binding: set acme.external_account: " + text
 	}
 
-	text = phrase.Escape(strings.Join(strings.Fields(text), " "))
+	text = escape.Line(strings.Join(strings.Fields(text), " "))
 	if len(text) <= maxReason {
 		return text
 	}

@@ -95,7 +95,7 @@ func TestLongErrorKeepsItsReason(t *testing.T) {
 		f.Add(err, time.Now(), 2)
 
 		got := f.Cause()
-		if !strings.HasPrefix(got, "203.0.113.10") || !strings.HasSuffix(got, `é \x1b: firewall`) || len(got) > 610 {
+		if !strings.HasPrefix(got, "203.0.113.10") || !strings.HasSuffix(got, `é \u001b: firewall`) || len(got) > 610 {
 			t.Errorf("cause = %q, want one short line with the address and the reason", got)
 		}
 	}

@@ -14,6 +14,7 @@ import (
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh-ingress/internal/translate"
+	"github.com/iapmesh/iapmesh/internal/text/escape"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/node/resource"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -48,7 +49,7 @@ type event struct {
 
 // newEvent escapes the message, which can contain text from an Ingress and is shown in terminals.
 func newEvent(kind, reason, message string) event {
-	return event{kind, reason, phrase.Escape(message), time.Now().UnixNano() / int64(repeatInterval)}
+	return event{kind, reason, escape.Line(message), time.Now().UnixNano() / int64(repeatInterval)}
 }
 
 // repeats reports whether e duplicates the last event. NotSynced messages are not compared, because

@@ -14,7 +14,7 @@ func TestEventsEscapeControlCharacters(t *testing.T) {
 		f.addPath("path", "/a\x1b[2J", networkingv1.PathTypePrefix, "missing")
 		f.settle()
 
-		f.wantReport("header", "Invalid", `request_headers.X\x1b[2J: must be one line`)
-		f.wantReport("path", "Invalid", `/a\x1b[2J: `)
+		f.wantReport("header", "Invalid", `request_headers.X\u001b[2J: must be one line`)
+		f.wantReport("path", "Invalid", `/a\u001b[2J: `)
 	})
 }

@@ -88,7 +88,7 @@ func TestDoctorShowsEachFindingWithItsRemedy(t *testing.T) {
 	for _, want := range []string{
 		"\ndns                 1 not checked\n",
 		"\nnot checked: the mesh (nodes, clocks, dns,",
-		"\nFINDING: control nodes (quorum)\n  cause:  2 of 3 members of etcd answer; a does not\\u000aanswer\n  remedy:",
+		"\nFINDING: control nodes (quorum)\n  cause:  2 of 3 members of etcd answer; a does not\\nanswer\n  remedy:",
 		"different versions: v0.2.0 on n2; v0.3.0 on n3\n", "\n2 findings, 9 not checked, 1 OK\n",
 	} {
 		if !strings.Contains(out, want) {

@@ -4,6 +4,7 @@ import (
 	"fmt"
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/internal/text/escape"
 )
 
 // treeWidth is the maximum length of a line in a tree, in characters. Longer lines are truncated with an
@@ -29,7 +30,7 @@ func (b *branch) add(s cli.Style, format string, args ...any) *branch {
 func (b *branch) draw(t *cli.Table) { b.drawLines(t, "", "", b.noTruncate) }
 
 func (b *branch) drawLines(t *cli.Table, first, below string, whole bool) {
-	text := []rune(cli.Printable(b.text))
+	text := []rune(escape.Line(b.text))
 	if left := treeWidth - len([]rune(first)); !whole && len(text) > left {
 		text = append(text[:max(0, left-1)], '…')
 	}

@@ -11,7 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit/auditfacts"
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/diag"
-	"github.com/iapmesh/iapmesh/internal/text/phrase"
+	"github.com/iapmesh/iapmesh/internal/text/escape"
 	"github.com/iapmesh/iapmesh/internal/text/shell"
 	"github.com/iapmesh/iapmesh/node/access"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -60,11 +60,11 @@ func (p *recordPrinter) explain(answers []*iapmeshv1.QueryResponse) error {
 // paragraph formats a sentence as one line. Above a table, it wraps the sentence to the table's width.
 func (p *recordPrinter) paragraph(style cli.Style, text string) string {
 	if p.table == nil {
-		return p.paint(style, cli.Printable(text)) + "\n"
+		return p.paint(style, escape.Line(text)) + "\n"
 	}
 
 	var out strings.Builder
-	for _, line := range wrap(phrase.Escape(text), tableWidth) {
+	for _, line := range wrap(escape.Line(text), tableWidth) {
 		out.WriteString(p.paint(style, line) + "\n")
 	}
 	return out.String()

@@ -16,6 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit/auditsummary"
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/diag"
+	"github.com/iapmesh/iapmesh/internal/text/escape"
 	"github.com/iapmesh/iapmesh/node/access"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -141,7 +142,7 @@ func (p *recordPrinter) line(r *audit.Record) string {
 	parts := []string{r.Time.UTC().Format("2006-01-02T15:04:05.000Z"), fmt.Sprintf("%-10s", kind)}
 	add := func(s cli.Style, text string) {
 		if text != "" {
-			parts = append(parts, p.paint(s, cli.Printable(text)))
+			parts = append(parts, p.paint(s, escape.Line(text)))
 		}
 	}
 

@@ -12,6 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit/auditsummary"
 	"github.com/iapmesh/iapmesh/audit/transcript"
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/internal/text/escape"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 )
 
@@ -229,7 +230,7 @@ func cellText(c cli.Cell) string {
 	if c.Text == "" {
 		return "-"
 	}
-	return phrase.Escape(phrase.Clip(c.Text, maxBytes))
+	return escape.Line(phrase.Clip(c.Text, maxBytes))
 }
 
 func header() (r row) {

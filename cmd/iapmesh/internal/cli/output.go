@@ -14,6 +14,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/escape"
 	"github.com/iapmesh/iapmesh/internal/text/strictyaml"
 )
 
@@ -109,7 +110,7 @@ func Painter(on bool) func(Style, string) string {
 		if s == Plain || text == "" {
 			return text
 		}
-		text = Printable(text)
+		text = strings.ReplaceAll(escape.Lines(text), "\n", `\n`) // keeps the tabs that indent a policy
 		if !on {
 			return text
 		}
@@ -199,7 +200,7 @@ func (t *Table) Row(columns ...any) {
 		if !ok {
 			c = Cell{Text: fmt.Sprint(column)}
 		}
-		c.Text = cmp.Or(Printable(c.Text), "-")
+		c.Text = cmp.Or(escape.Line(c.Text), "-")
 		row = append(row, c)
 	}
 	t.rows = append(t.rows, row)

@@ -9,6 +9,7 @@ import (
 	"golang.org/x/term"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/escape"
 )
 
 // Errors returned when the user aborts a command at a prompt. They have a fault kind, because an error
@@ -49,9 +50,9 @@ func (c *Context) Prompter(ctx context.Context) func(prompt string, secret bool)
 		done := make(chan answer, 1)
 		go func() { // after a signal, this goroutine blocks in the read until the process exits
 			var a answer
-			t.SetPrompt(Printable(prompt))
+			t.SetPrompt(escape.Line(prompt))
 			if secret {
-				a.line, a.err = t.ReadPassword(Printable(prompt))
+				a.line, a.err = t.ReadPassword(escape.Line(prompt))
 			} else {
 				a.line, a.err = t.ReadLine()
 			}

@@ -6,11 +6,10 @@ import (
 	"io"
 	"os"
 	"strings"
-	"unicode"
-	"unicode/utf8"
 
 	"golang.org/x/term"
 
+	"github.com/iapmesh/iapmesh/internal/text/escape"
 	"github.com/iapmesh/iapmesh/internal/text/lazy"
 )
 
@@ -23,17 +22,17 @@ type sanitizer struct{ w io.Writer }
 // random, so that untrusted text cannot contain it.
 var escapeToken = rand.Text()
 
-var lineOrColor = lazy.MustCompile("\n|" + escapeToken + "\\[[0-9]+m")
+var ownColor = lazy.MustCompile(escapeToken + "\\[[0-9]+m")
 
-// Write writes p after escaping it with Printable. Callers must write whole lines.
+// Write writes p after escaping it. Callers must write whole lines.
 func (s sanitizer) Write(p []byte) (int, error) {
 	var out strings.Builder
 	for rest := string(p); rest != ""; {
-		next := lineOrColor.Compiled().FindStringIndex(rest)
+		next := ownColor.Compiled().FindStringIndex(rest)
 		if next == nil {
 			next = []int{len(rest), len(rest)}
 		}
-		out.WriteString(Printable(rest[:next[0]]))
+		out.WriteString(escape.Lines(rest[:next[0]]))
 		out.WriteString(strings.Replace(rest[next[0]:next[1]], escapeToken, "\x1b", 1))
 		rest = rest[next[1]:]
 	}
@@ -41,28 +40,6 @@ func (s sanitizer) Write(p []byte) (int, error) {
 		return 0, err
 	}
 	return len(p), nil
-}
-
-// Printable replaces the characters that can control a terminal with \uXXXX escapes. These are control
-// characters, including 0x80 to 0x9f, and bidirectional text marks. In JSON, the escape denotes the same
-// character.
-func Printable(text string) string {
-	isControl := func(r rune) bool {
-		return r != '\t' && unicode.IsControl(r) || unicode.Is(unicode.Bidi_Control, r) || r == '\u2028' ||
-			r == '\u2029'
-	}
-	if utf8.ValidString(text) && strings.IndexFunc(text, isControl) < 0 {
-		return text
-	}
-	var out strings.Builder
-	for _, r := range text { // invalid UTF-8 becomes U+FFFD
-		if isControl(r) {
-			fmt.Fprintf(&out, `\u%04x`, r)
-		} else {
-			out.WriteRune(r)
-		}
-	}
-	return out.String()
 }
 
 // Underlying returns the writer that [SafeOutput] has wrapped.

@@ -13,6 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/cmd/internal/userclient"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/system"
+	"github.com/iapmesh/iapmesh/internal/text/escape"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/internal/text/shell"
 )
@@ -79,7 +80,7 @@ func tellUser(lines ...string) {
 	defer terminal.Close()
 
 	for _, line := range lines {
-		fmt.Fprint(terminal, cli.Printable(line)+"\r\n")
+		fmt.Fprint(terminal, escape.Line(line)+"\r\n")
 	}
 }
 

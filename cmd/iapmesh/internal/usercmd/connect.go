@@ -19,6 +19,7 @@ import (
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/cmd/internal/userclient"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/escape"
 	"github.com/iapmesh/iapmesh/internal/text/shell"
 	"github.com/iapmesh/iapmesh/internal/wire/scheme"
 	"github.com/iapmesh/iapmesh/node/proxy/tunnel"
@@ -211,7 +212,7 @@ var _ tunnel.NoteTaker = streams{}
 
 // TakeNote implements tunnel.NoteTaker. The line ends in \r\n because ssh may have put the terminal in raw
 // mode.
-func (s streams) TakeNote(line string) { fmt.Fprint(s.notes, cli.Printable(line), "\r\n") }
+func (s streams) TakeNote(line string) { fmt.Fprint(s.notes, escape.Line(line), "\r\n") }
 
 func (s streams) CloseWrite() error { return s.input.Close() }
 
@@ -254,7 +255,7 @@ func (a application) listen(ctx context.Context, address string, program []strin
 
 	// A connection pool receives the same notice once for each connection.
 	notices := rate.Sometimes{Interval: 30 * time.Second}
-	a.onNote = func(line string) { notices.Do(func() { a.Note("%s", cli.Printable(line)) }) }
+	a.onNote = func(line string) { notices.Do(func() { a.Note("%s", escape.Line(line)) }) }
 
 	p := &localPort{application: a}
 	switch scheme, err := (userclient.Client{Timeout: a.Timeout}).Gateway(ctx, a.Application); {

@@ -14,6 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/cmd/internal/userclient"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/escape"
 	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/node/resource"
 )
@@ -142,7 +143,7 @@ func proxyCommand(flag, file string) (string, error) {
 // quoteForSSH quotes a path so that ssh, a shell and Windows all interpret it the same way.
 func quoteForSSH(path string) (string, error) {
 	path, err := filepath.Abs(path)
-	if path = filepath.ToSlash(path); err == nil && (strings.ContainsAny(path, "\"$`\\%\n") || path != cli.Printable(path)) {
+	if path = filepath.ToSlash(path); err == nil && (strings.ContainsAny(path, "\"$`\\%\n") || path != escape.Line(path)) {
 		err = fault.New(fault.Invalid, "%q: this path cannot be used in an ssh configuration: use one without "+
 			"\" $ ` \\ %%",
 			path)

@@ -15,6 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/text/escape"
 	"github.com/iapmesh/iapmesh/internal/text/shell"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/access"
@@ -183,7 +184,7 @@ func showUser(r *web.Request) (*web.Page, error) {
 	}
 
 	data := userPage{Query: text}
-	s := &web.Page{Section: "Users", Title: "What " + ui.Printable(text) + " can access", Data: &data,
+	s := &web.Page{Section: "Users", Title: "What " + escape.Lines(text) + " can access", Data: &data,
 		Command: "iapmesh access " + shell.Operand(text)}
 	resp, err := listAccess(r, &iapmeshv1.ListAccessRequest{User: text})
 	noUser := fault.Is(err, fault.NotFound) || fault.Is(err, fault.Invalid)
@@ -193,14 +194,14 @@ func showUser(r *web.Request) (*web.Page, error) {
 	}
 
 	if fault.Is(err, fault.NotFound) || fault.Is(err, fault.Invalid) {
-		s.Heading, data.Similar = "No user, group or route is named “"+ui.Printable(text)+"”", similar(r, text)
+		s.Heading, data.Similar = "No user, group or route is named “"+escape.Lines(text)+"”", similar(r, text)
 		s.Lead = "The mesh knows only users who signed in within the last 30 days. For anyone else, search for " +
 			"their group, such as okta/finance."
 		if len(data.Similar) > 0 {
-			s.Heading = "Search results for “" + ui.Printable(text) + "”"
+			s.Heading = "Search results for “" + escape.Lines(text) + "”"
 		}
 		if web.Unverified(r) != nil {
-			s.Heading, s.Lead = "No known user has the verified address "+ui.Printable(text), ""
+			s.Heading, s.Lead = "No known user has the verified address "+escape.Lines(text), ""
 		}
 		return s, nil
 	}
@@ -213,9 +214,9 @@ func showUser(r *web.Request) (*web.Page, error) {
 		data.Accounts = append(data.Accounts, accountOf(r, u, resp))
 	}
 
-	s.Heading = fmt.Sprintf("%s has %d accounts", ui.Printable(text), len(data.Accounts))
+	s.Heading = fmt.Sprintf("%s has %d accounts", escape.Lines(text), len(data.Accounts))
 	if len(data.Accounts) > 1 && len(resp.Warnings) > 0 {
-		s.Heading, s.Lead = ui.Printable(text)+" has multiple accounts", ui.Sentence(resp.Warnings[0])
+		s.Heading, s.Lead = escape.Lines(text)+" has multiple accounts", ui.Sentence(resp.Warnings[0])
 	}
 	if only := &data.Accounts[0]; len(data.Accounts) == 1 {
 		s.Heading, s.State, s.Lead, data.Block = only.Heading, only.State, only.Lead, only.Block
@@ -225,7 +226,7 @@ func showUser(r *web.Request) (*web.Page, error) {
 }
 
 func accountOf(r *web.Request, u *iapmeshv1.AccessUser, resp *iapmeshv1.ListAccessResponse) account {
-	a := account{Lead: ui.Printable(access.SignInText(u)),
+	a := account{Lead: escape.Lines(access.SignInText(u)),
 		Routes: &ui.Table{Columns: []string{"Application", "Has access", "Because"},
 			Caption: "These results come from the same policy engine that authorizes requests.",
 			Empty:   "No routes yet."}}
@@ -243,16 +244,16 @@ func accountOf(r *web.Request, u *iapmeshv1.AccessUser, resp *iapmeshv1.ListAcce
 		a.Routes.Add(cells[:len(a.Routes.Columns)]...)
 	}
 
-	a.Heading = ui.Printable(access.UserName(u))
-	a.Headline = ui.Printable(access.UserName(u) + " " + access.MayOpenText(u, resp.Access))
+	a.Heading = escape.Lines(access.UserName(u))
+	a.Headline = escape.Lines(access.UserName(u) + " " + access.MayOpenText(u, resp.Access))
 	a.Routes.Rows, a.Routes.Pages = web.Paginate(r, "skip", a.Routes.Rows)
 	if u.SignedInAt == nil {
 		return a
 	}
 
 	provider, _, _ := strings.Cut(u.Subject, "/")
-	a.Lead = fmt.Sprintf("%s signed in with %s %s. Groups: %s.", ui.Printable(cmp.Or(u.Name, "They")), provider,
-		ui.OnTime(u.SignedInAt.AsTime(), r.Now()), ui.Printable(groupsOf(u))) + ui.Printable(access.StandingText(u))
+	a.Lead = fmt.Sprintf("%s signed in with %s %s. Groups: %s.", escape.Lines(cmp.Or(u.Name, "They")), provider,
+		ui.OnTime(u.SignedInAt.AsTime(), r.Now()), escape.Lines(groupsOf(u))) + escape.Lines(access.StandingText(u))
 	a.Links, a.Roles = accountLinks(u), adminRoles(r, u.Subject)
 	if u.Blocked {
 		if block := r.View.Keyring.BlockOf(&identity.Identity{Subject: u.Subject, Email: u.Email}); block != nil {
@@ -327,7 +328,7 @@ func similar(r *web.Request, text string) []ui.Cell {
 	search := directory.NewSearch(text)
 	offer := func(kind string, link func(string) string, name, more string) {
 		if len(out) < web.PageSize && search.In(name, more) {
-			out = append(out, ui.Cell{Text: ui.Printable(name), Link: link(name), Small: kind})
+			out = append(out, ui.Cell{Text: escape.Lines(name), Link: link(name), Small: kind})
 		}
 	}
 

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/escape"
 	"github.com/iapmesh/iapmesh/internal/text/units"
 	"github.com/iapmesh/iapmesh/node/access"
 	"github.com/iapmesh/iapmesh/node/console/internal/ui"
@@ -102,7 +103,7 @@ func reviewCells(row access.ReportRow, now time.Time) []ui.Cell {
 		return ui.Time(at, now)
 	}
 
-	who := ui.Cell{Text: ui.Printable(row.Name), Link: ui.UserURL(row.Name)}
+	who := ui.Cell{Text: escape.Lines(row.Name), Link: ui.UserURL(row.Name)}
 	switch {
 	case row.Kind == access.KindRule:
 		who = ui.Cell{Text: "The whole rule"}
@@ -112,14 +113,14 @@ func reviewCells(row access.ReportRow, now time.Time) []ui.Cell {
 
 	route := ui.Cell{Text: row.Route, Link: ui.RouteURL(row.Route)}
 	if row.Account != "" {
-		route.Small = "as " + ui.Printable(row.Account)
+		route.Small = "as " + escape.Lines(row.Account)
 	}
 
 	used := map[string]ui.Cell{access.UsedYes: {Text: "Yes"}, access.UsedNo: {Text: "No", State: ui.Warn},
 		access.UsedUnknown: {Text: "Unknown", State: ui.Off}}
 	return []ui.Cell{who, route,
-		{Text: ui.Printable(ui.Capitalize(row.Why)), Small: ui.Printable(row.Rule), Wraps: true},
-		{Text: ui.Printable(row.GrantedBy), Small: when(row.GrantedAt), Wraps: true},
+		{Text: escape.Lines(ui.Capitalize(row.Why)), Small: escape.Lines(row.Rule), Wraps: true},
+		{Text: escape.Lines(row.GrantedBy), Small: when(row.GrantedAt), Wraps: true},
 		{Text: when(row.LastUsedAt), Small: row.Note, Wraps: true},
 		used[row.Used]}
 }

@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	"github.com/iapmesh/iapmesh/cluster/health"
+	"github.com/iapmesh/iapmesh/internal/text/escape"
 	"github.com/iapmesh/iapmesh/node/access"
 	"github.com/iapmesh/iapmesh/node/console/internal/statusview"
 	"github.com/iapmesh/iapmesh/node/console/internal/ui"
@@ -82,7 +83,7 @@ func typeOf(route *resource.Route) string {
 func upstreamCells(r *web.Request, route *resource.Route) []ui.Cell {
 	var failing, others []ui.Cell
 	for i, u := range r.Upstreams(route) {
-		c := ui.Cell{Label: ui.Printable(strings.TrimSpace(u.Server + " " + u.URL)), Text: u.State}
+		c := ui.Cell{Label: escape.Lines(strings.TrimSpace(u.Server + " " + u.URL)), Text: u.State}
 		if region := route.Upstreams[i].Region; region != "" {
 			c.Label += " in " + region
 		}

@@ -13,6 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit/auditread"
 	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/escape"
 	"github.com/iapmesh/iapmesh/internal/text/shell"
 	"github.com/iapmesh/iapmesh/internal/text/units"
 	"github.com/iapmesh/iapmesh/node/access"
@@ -50,7 +51,7 @@ func parseSearch(r *web.Request) (req *iapmeshv1.QueryRequest, words, flags stri
 	flag := func(name, value string) { flags += " --" + name + " " + shell.Quote(value) }
 	key := query.Get("key")
 	if text := strings.TrimSpace(query.Get("q")); text != "" {
-		words = " for “" + ui.Printable(text) + "”"
+		words = " for “" + escape.Lines(text) + "”"
 		if n, err := r.View.Keyring.FindNode(text); err == nil {
 			req.Node, words = n.ID, " of "+n.Name
 			flag("node", n.Name)
@@ -62,7 +63,7 @@ func parseSearch(r *web.Request) (req *iapmeshv1.QueryRequest, words, flags stri
 	}
 
 	if key != "" {
-		name := ui.Printable(key)
+		name := escape.Lines(key)
 		if k := keyNamed(r, key); k != nil {
 			name = k.Name
 		}
@@ -72,27 +73,27 @@ func parseSearch(r *web.Request) (req *iapmeshv1.QueryRequest, words, flags stri
 
 	req.User, req.RequestId = query.Get("user"), query.Get("request")
 	if req.User != "" {
-		words += " for “" + ui.Printable(req.User) + "”"
+		words += " for “" + escape.Lines(req.User) + "”"
 		flag("user", req.User)
 	}
 	if req.RequestId != "" {
-		words += " for “" + ui.Printable(req.RequestId) + "”"
+		words += " for “" + escape.Lines(req.RequestId) + "”"
 		flag("request", req.RequestId)
 	}
 
 	req.Device, req.Region = strings.TrimSpace(query.Get("device")), query.Get("region")
 	if req.Device != "" {
-		words += " for the device “" + ui.Printable(req.Device) + "”"
+		words += " for the device “" + escape.Lines(req.Device) + "”"
 		flag("device", req.Device)
 	}
 	if req.Route == auditview.NoRoute {
 		req.Route, req.Routes, words = "", []string{""}, words+" without a route"
 	} else if req.Route != "" {
-		words += " of " + ui.Printable(req.Route)
+		words += " of " + escape.Lines(req.Route)
 		flag("route", req.Route)
 	}
 	if req.Region != "" {
-		words += " in " + ui.Printable(req.Region)
+		words += " in " + escape.Lines(req.Region)
 		flag("region", req.Region)
 	}
 
@@ -167,7 +168,7 @@ func showLog(r *web.Request) (*web.Page, error) {
 
 	if !slices.ContainsFunc(data.Answers, func(o ui.Option) bool { return o.Chosen }) {
 		kind := query.Get("answer")
-		data.Answers = append(data.Answers, ui.Options(kind, kind, ui.Printable(kind))...)
+		data.Answers = append(data.Answers, ui.Options(kind, kind, escape.Lines(kind))...)
 	}
 	for _, name := range []string{"key", "user", "request", "device"} {
 		if value := query.Get(name); value != "" {
@@ -387,7 +388,7 @@ func auditRouteOptions(r *web.Request, chosen string, records []access.Record) [
 	slices.Sort(names)
 	for _, name := range slices.Compact(names) {
 		if name != "" && r.View.Config.Route(name) == nil {
-			label := ui.Printable(ui.Clip(name)) + " (no longer exists)"
+			label := escape.Lines(ui.Clip(name)) + " (no longer exists)"
 			options = append(options, ui.Options(chosen, name, label)...)
 		}
 	}

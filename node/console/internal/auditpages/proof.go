@@ -11,6 +11,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/verify"
+	"github.com/iapmesh/iapmesh/internal/text/escape"
 	"github.com/iapmesh/iapmesh/node/console/internal/auditview"
 	"github.com/iapmesh/iapmesh/node/console/internal/ui"
 	"github.com/iapmesh/iapmesh/node/console/internal/web"
@@ -103,10 +104,10 @@ func lastProof(r *web.Request) string {
 
 func verdictOf(p *verify.Proof) string {
 	if !p.OK {
-		return "Not verified: " + ui.Printable(p.Err.Error())
+		return "Not verified: " + escape.Lines(p.Err.Error())
 	}
 	if !p.Complete {
-		return "Incomplete: " + ui.Printable(verify.EndsText(p.OpenEnds))
+		return "Incomplete: " + escape.Lines(verify.EndsText(p.OpenEnds))
 	}
 
 	records := uint64(0)
@@ -153,8 +154,8 @@ func showProof(r *web.Request) (*web.Page, error) {
 		}
 	}
 	for _, a := range p.Acceptances {
-		data.Notes = append(data.Notes, fmt.Sprintf("%s accepted a loss %s: %s", ui.Printable(a.By),
-			ui.OnTime(a.At, r.Now()), ui.Printable(a.Reason)))
+		data.Notes = append(data.Notes, fmt.Sprintf("%s accepted a loss %s: %s", escape.Lines(a.By),
+			ui.OnTime(a.At, r.Now()), escape.Lines(a.Reason)))
 	}
 
 	open := map[string]string{} // why the end of a node's log could not be verified

@@ -14,6 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/auditfacts"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/escape"
 	"github.com/iapmesh/iapmesh/internal/text/shell"
 	"github.com/iapmesh/iapmesh/node/access"
 	"github.com/iapmesh/iapmesh/node/console/internal/auditview"
@@ -60,7 +61,7 @@ func showRecord(r *web.Request) (*web.Page, error) {
 	}
 	return &web.Page{Section: "Audit", Title: "Audit record", Data: data, Command: command,
 		Heading: auditview.Sentence(r, &record.Record),
-		Lead:    "Recorded by " + ui.Printable(r.NodeName(id.Node)) + " " + ui.OnTime(at, r.Now()) + "."}, nil
+		Lead:    "Recorded by " + escape.Lines(r.NodeName(id.Node)) + " " + ui.OnTime(at, r.Now()) + "."}, nil
 }
 
 // findRecord searches the instant at which a node wrote a record.
@@ -107,7 +108,7 @@ func fieldsOf(record *access.Record) ([]ui.Cell, error) {
 	if err := decoder.Decode(&object); err != nil {
 		return nil, fmt.Errorf("decode record %s: %w", record.ID, err)
 	}
-	return appendFields([]ui.Cell{{Label: "id", Text: ui.Printable(record.ID)}}, "", object), nil
+	return appendFields([]ui.Cell{{Label: "id", Text: escape.Lines(record.ID)}}, "", object), nil
 }
 
 func appendFields(fields []ui.Cell, prefix string, object map[string]any) []ui.Cell {
@@ -124,7 +125,7 @@ func appendFields(fields []ui.Cell, prefix string, object map[string]any) []ui.C
 		}
 
 		if text != "" {
-			fields = append(fields, ui.Cell{Label: ui.Printable(prefix + name), Text: ui.Printable(text)})
+			fields = append(fields, ui.Cell{Label: escape.Lines(prefix + name), Text: escape.Lines(text)})
 		}
 	}
 	return fields

@@ -17,6 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit/searchlog"
 	"github.com/iapmesh/iapmesh/audit/transcript"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/escape"
 	"github.com/iapmesh/iapmesh/internal/text/shell"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/console/internal/auditview"
@@ -237,7 +238,7 @@ func (h *handlers) renderRecording(
 
 	var notes []string
 	for _, note := range result.Notes {
-		notes = append(notes, ui.Printable(note))
+		notes = append(notes, escape.Lines(note))
 	}
 	return notes, nil
 }
@@ -298,7 +299,7 @@ func finishRecordingPage(r *web.Request, o *recordingOutline, data recordingPage
 	if account := recordedAccount(r, o); account != "" {
 		heading += " as " + ui.Clip(account)
 	}
-	return &web.Page{Section: "Audit", Title: "Recording", Data: data, Heading: ui.Printable(heading),
+	return &web.Page{Section: "Audit", Title: "Recording", Data: data, Heading: escape.Lines(heading),
 		Command: "iapmesh export recording --screen " + shell.Operand(id)}
 }
 

@@ -12,6 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/audit/replay"
+	"github.com/iapmesh/iapmesh/internal/text/escape"
 	"github.com/iapmesh/iapmesh/internal/text/shell"
 	"github.com/iapmesh/iapmesh/internal/text/units"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -79,7 +80,7 @@ func showRecordings(r *web.Request) (*web.Page, error) {
 	}
 	if !slices.ContainsFunc(data.Routes, func(o ui.Option) bool { return o.Chosen }) {
 		// Keep the chosen route selectable even if it no longer records.
-		data.Routes = append(data.Routes, ui.Options(f.Route, f.Route, ui.Printable(f.Route))...)
+		data.Routes = append(data.Routes, ui.Options(f.Route, f.Route, escape.Lines(f.Route))...)
 	}
 
 	s := &web.Page{Section: "Audit", Title: "Recordings", Data: data,
@@ -136,7 +137,7 @@ func addRecording(r *web.Request, t *ui.Table, rec recordings.Recording, restart
 	if rec.Account != "" {
 		server.Small = ui.Clip("as " + rec.Account)
 	}
-	open := &ui.Action{Text: "Details", URL: link, Class: "quiet", Hidden: ui.Printable(id)}
+	open := &ui.Action{Text: "Details", URL: link, Class: "quiet", Hidden: escape.Lines(id)}
 	if r.HasRole(keyring.Owner) {
 		open.Text, open.URL = "Read", recordingLink(rec.RequestID)
 		if rec.Kind == "terminal" {

@@ -6,6 +6,7 @@ import (
 	"strings"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/text/escape"
 	"github.com/iapmesh/iapmesh/internal/text/shell"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/access"
@@ -51,7 +52,7 @@ func showRequest(r *web.Request) (*web.Page, error) {
 		data.Notes = append(data.Notes, r.Humanize(text))
 	}
 	for _, text := range e.Advice {
-		data.Advice = append(data.Advice, policyview.NameRules(r, ui.Printable(text)))
+		data.Advice = append(data.Advice, policyview.NameRules(r, escape.Lines(text)))
 	}
 
 	for i, rule := range e.Rules {
@@ -101,8 +102,8 @@ func showRequest(r *web.Request) (*web.Page, error) {
 	}
 
 	return &web.Page{Section: "Audit", Title: "Request details", Data: data,
-		Heading: policyview.NameRules(r, ui.Printable(e.Headline)),
-		Lead: fmt.Sprintf("%s, %s, in %s.", ui.Printable(e.Request), ui.ExactTime(record.Time, r.Now()),
+		Heading: policyview.NameRules(r, escape.Lines(e.Headline)),
+		Lead: fmt.Sprintf("%s, %s, in %s.", escape.Lines(e.Request), ui.ExactTime(record.Time, r.Now()),
 			record.Region),
 		Command: "iapmesh explain " + shell.Operand(record.RequestID)}, nil
 }

@@ -12,6 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit/auditread"
 	"github.com/iapmesh/iapmesh/audit/verify"
 	"github.com/iapmesh/iapmesh/cluster/health"
+	"github.com/iapmesh/iapmesh/internal/text/escape"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/access"
 	"github.com/iapmesh/iapmesh/node/console/internal/ui"
@@ -129,7 +130,7 @@ func FilterHints(r *web.Request, user, route string) string {
 		hints = append(hints, "To find a user, enter the full email address or PROVIDER/ID.")
 	}
 	if route != "" && r.View.Config.Route(route) == nil {
-		hints = append(hints, "The mesh currently has no route “"+ui.Printable(ui.Clip(route))+"”.")
+		hints = append(hints, "The mesh currently has no route “"+escape.Lines(ui.Clip(route))+"”.")
 	}
 	return strings.Join(hints, " ")
 }

@@ -16,6 +16,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/diag/confirm"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/escape"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/access"
 	"github.com/iapmesh/iapmesh/node/console/internal/auditview"
@@ -194,7 +195,7 @@ func unappliedPage(heading string, file []byte, links ...ui.Cell) *web.Page {
 	lead := "Review the history, then open the form again."
 	if len(file) > 0 {
 		lead = "Copy what you need from your YAML below. " + lead
-		p.Commands = []ui.Cell{{Label: "Your YAML", Text: ui.Printable(string(resource.HidePrivateKeys(file)))}}
+		p.Commands = []ui.Cell{{Label: "Your YAML", Text: escape.Lines(string(resource.HidePrivateKeys(file)))}}
 	}
 	return newPage(heading, lead, "iapmesh history", p)
 }
@@ -412,7 +413,7 @@ func preview(r *web.Request, change proposal, dryRun *iapmeshv1.ApplyResponse) (
 	}
 	data.Needs = r.RoleHint(keyring.Owner, "apply a change")
 	for i, text := range data.Notes {
-		data.Notes[i] = r.HumanizeTimes(ui.Printable(text))
+		data.Notes[i] = r.HumanizeTimes(escape.Lines(text))
 	}
 
 	s.Heading, s.Data = "Review this change", data
@@ -439,7 +440,7 @@ func (p proposal) page() *changePage {
 	data := &changePage{Again: base64.StdEncoding.EncodeToString(p.file), Delete: strings.Join(p.deletes, " "),
 		ReasonPrefix: p.reasonPrefix, Input: p.input, Next: p.next, Cancel: cmp.Or(p.cancel, "/access")}
 	if p.bases != nil { // show the YAML only for a form; an uploader already has the file
-		data.YAML = ui.Printable(string(p.file))
+		data.YAML = escape.Lines(string(p.file))
 		data.Export = cmp.Or(p.export, confighistory.NewExportID())
 	}
 	return data
@@ -482,9 +483,9 @@ func diffOfChanges(changes []*iapmeshv1.ResourceChange) (diff []diffLine, err er
 					diff = append(diff, diffLine{"", " …"})
 				}
 			case '+', '-':
-				diff = append(diff, diffLine{line[:1], ui.Printable(line)})
+				diff = append(diff, diffLine{line[:1], escape.Lines(line)})
 			default:
-				diff = append(diff, diffLine{"", ui.Printable(line)})
+				diff = append(diff, diffLine{"", escape.Lines(line)})
 			}
 		}
 	}

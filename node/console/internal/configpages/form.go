@@ -11,6 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/text/escape"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/internal/text/shell"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -38,7 +39,7 @@ type configPage struct {
 
 func newPage(heading, lead, command string, p *configPage) *web.Page {
 	for i, text := range p.Notes {
-		p.Notes[i] = ui.Printable(text)
+		p.Notes[i] = escape.Lines(text)
 	}
 	return &web.Page{Section: "Applications", Title: heading, Heading: heading, Lead: lead, Command: command,
 		Data: &changePage{Page: p}}
@@ -126,7 +127,7 @@ func (h *handlers) submitForm(r *web.Request, p *configPage) error {
 	err := h.whileParsing(r, func() error {
 		change, err := f.build()
 		for _, text := range change.notes {
-			p.Notes = append(p.Notes, ui.Printable(text))
+			p.Notes = append(p.Notes, escape.Lines(text))
 		}
 		if err != nil {
 			return err

@@ -6,6 +6,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/internal/text/escape"
 	"github.com/iapmesh/iapmesh/node/console/internal/configedit"
 	"github.com/iapmesh/iapmesh/node/console/internal/ui"
 	"github.com/iapmesh/iapmesh/node/console/internal/web"
@@ -57,7 +58,7 @@ func showHistory(r *web.Request) (_ *web.Page, err error) {
 
 	heading := "Configuration history"
 	if req.Name != "" {
-		heading = "History of " + ui.Printable(req.Kind+"/"+req.Name)
+		heading = "History of " + escape.Lines(req.Kind+"/"+req.Name)
 	}
 	return newPage(heading, "Open a revision to read its diff or to undo it.", "iapmesh history",
 		&configPage{Table: t}), nil
@@ -78,8 +79,8 @@ func showRevision(r *web.Request) (*web.Page, error) {
 	}
 
 	p := &configPage{Facts: []ui.Cell{{Label: "Time", Text: ui.ExactTime(change.At.AsTime(), r.Now())},
-		{Label: "By", Text: ui.Printable(confighistory.Author(change))},
-		{Label: "Reason", Text: ui.Printable(cmp.Or(change.Reason, "None given"))}}}
+		{Label: "By", Text: escape.Lines(confighistory.Author(change))},
+		{Label: "Reason", Text: escape.Lines(cmp.Or(change.Reason, "None given"))}}}
 	if p.Diff, err = diffOfChanges(confighistory.Diff(change)); err != nil {
 		return nil, err
 	}

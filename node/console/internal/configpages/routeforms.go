@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/escape"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/node/console/internal/configedit"
 	"github.com/iapmesh/iapmesh/node/console/internal/policyview"
@@ -38,7 +39,7 @@ func groupField(hint string, groups []string) *formField {
 		if len(field.Suggestions) == maxGroupSuggestions {
 			break
 		}
-		if group == ui.Printable(group) && !slices.Contains(field.Suggestions, group) {
+		if group == escape.Lines(group) && !slices.Contains(field.Suggestions, group) {
 			field.Suggestions = append(field.Suggestions, group)
 		}
 	}
@@ -141,7 +142,7 @@ func applicationFields(r *web.Request, kind string) []*formField {
 			Hint: "Tells refused users why. Completes “Wiki is for …”, such as: the finance team."},
 		{Name: "contact", Label: "Whom to ask for access", Optional: true, paths: "contact",
 			Hint: "Completes “To get access, ask …”, such as: it@example.com. The default is: " +
-				ui.Printable(strings.TrimRight(r.View.Config.ContactOf(&resource.Route{}), ". ")) + "."},
+				escape.Lines(strings.TrimRight(r.View.Config.ContactOf(&resource.Route{}), ". ")) + "."},
 	})
 }
 
@@ -257,7 +258,7 @@ func otherAccessFacts(r *web.Request, route *resource.Route) (facts []ui.Cell) {
 	return facts
 }
 
-func listNames(names []string) string { return ui.Printable(phrase.Some(names, maxListedNames)) }
+func listNames(names []string) string { return escape.Lines(phrase.Some(names, maxListedNames)) }
 
 func requirementForm(r *web.Request, route *resource.Route) (*web.Page, error) {
 	existing := configedit.Requirements(r.View.Config, route.Name)

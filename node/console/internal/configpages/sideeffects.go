@@ -6,6 +6,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/diag/confirm"
 	"github.com/iapmesh/iapmesh/internal/diag/sideeffect"
+	"github.com/iapmesh/iapmesh/internal/text/escape"
 	"github.com/iapmesh/iapmesh/node/console/internal/ui"
 	"github.com/iapmesh/iapmesh/node/console/internal/web"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -39,7 +40,7 @@ func splitWarnings(r *web.Request, dryRun *iapmeshv1.ApplyResponse) (sideEffects
 }
 
 func findingCell(r *web.Request, f *iapmeshv1.Finding) ui.Cell {
-	cell := ui.Cell{Text: r.HumanizeTimes(ui.Printable(f.Text))}
+	cell := ui.Cell{Text: r.HumanizeTimes(escape.Lines(f.Text))}
 	if f.Revision != "" {
 		cell.Link = ui.HistoryPath + "/" + f.Revision
 	}

@@ -6,6 +6,7 @@ import (
 	"slices"
 
 	"github.com/iapmesh/iapmesh/internal/diag"
+	"github.com/iapmesh/iapmesh/internal/text/escape"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/keyname"
 	"github.com/iapmesh/iapmesh/node/console/internal/statusview"
@@ -61,8 +62,8 @@ func keyFacts(r *web.Request, k *keyring.Key) []ui.Cell {
 		{Label: "Used", Text: usesText(k)}}
 	if rule := k.Token; rule != nil {
 		facts = append(facts,
-			ui.Cell{Label: "Requires a token from", Text: ui.Printable(rule.Issuer), Small: rule.TrustText()},
-			ui.Cell{Label: "Required claims", Text: ui.Printable(rule.ClaimsText())},
+			ui.Cell{Label: "Requires a token from", Text: escape.Lines(rule.Issuer), Small: rule.TrustText()},
+			ui.Cell{Label: "Required claims", Text: escape.Lines(rule.ClaimsText())},
 			ui.Cell{Label: "Required audience", Text: rule.Audience, Code: true})
 	}
 
@@ -74,7 +75,7 @@ func keyFacts(r *web.Request, k *keyring.Key) []ui.Cell {
 		facts = append(facts, revoked)
 	}
 	if k.Reason != "" {
-		facts = append(facts, ui.Cell{Label: "Reason", Text: ui.Printable(k.Reason)})
+		facts = append(facts, ui.Cell{Label: "Reason", Text: escape.Lines(k.Reason)})
 	}
 	return facts
 }

@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/cluster/health"
+	"github.com/iapmesh/iapmesh/internal/text/escape"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/node/console/internal/ui"
 	"github.com/iapmesh/iapmesh/node/console/internal/web"
@@ -90,7 +91,7 @@ func listLinkFaults(r *web.Request, all *iapmeshv1.Links) *linkView {
 
 	for _, l := range broken[:min(len(broken), maxListedFaults)] {
 		view.Faults.Add(ui.Cell{Text: l.From}, ui.Cell{Text: l.To},
-			ui.Cell{State: linkState(l), Text: health.LinkText(l), Small: ui.Clip(ui.Printable(l.Cause))},
+			ui.Cell{State: linkState(l), Text: health.LinkText(l), Small: ui.Clip(escape.Lines(l.Cause))},
 			ui.Cell{Text: ui.Time(l.Since.AsTime(), r.Now())}, ui.Cell{Text: health.Some(l.Routes)})
 	}
 	if len(broken) > maxListedFaults {

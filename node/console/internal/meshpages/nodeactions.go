@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"github.com/iapmesh/iapmesh/cluster/health"
+	"github.com/iapmesh/iapmesh/internal/text/escape"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/console/internal/ui"
 	"github.com/iapmesh/iapmesh/node/console/internal/web"
@@ -108,7 +109,7 @@ func effectsOf(r *web.Request, b *iapmeshv1.BlastRadius) []ui.Cell {
 // exportLosses lists what the audit exports lose if the nodes are removed or revoked.
 func exportLosses(b *iapmeshv1.BlastRadius) (out []ui.Cell) {
 	for _, f := range b.GetFindings() {
-		out = append(out, ui.Cell{State: ui.Bad, Text: ui.Sentence(ui.Printable(f.Text))})
+		out = append(out, ui.Cell{State: ui.Bad, Text: ui.Sentence(escape.Lines(f.Text))})
 	}
 	return out
 }

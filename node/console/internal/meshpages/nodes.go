@@ -6,6 +6,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/health"
 	"github.com/iapmesh/iapmesh/internal/diag"
+	"github.com/iapmesh/iapmesh/internal/text/escape"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/console/internal/statusview"
 	"github.com/iapmesh/iapmesh/node/console/internal/ui"
@@ -189,10 +190,10 @@ func nodeFacts(r *web.Request, n *keyring.Node) []ui.Cell {
 		facts = append(facts, ui.Cell{Label: "Last contact", Text: ui.Time(s.ReportedAt.AsTime(), now)},
 			ui.Cell{Label: "Requests", Text: fmt.Sprintf("%.1f per second", s.Report.RequestsPerSecond)},
 			ui.Cell{Label: "Sessions", Text: ui.Number(s.Report.Sessions) + " in the last few minutes"},
-			ui.Cell{Label: "Version", Text: ui.Printable(s.Report.Version)})
+			ui.Cell{Label: "Version", Text: escape.Lines(s.Report.Version)})
 		if newest := newestVersion(r); isOlder(s.Report.Version, newest) {
 			version := &facts[len(facts)-1]
-			version.Badges, version.Small = []string{olderRelease}, "Other nodes run "+ui.Printable(newest)
+			version.Badges, version.Small = []string{olderRelease}, "Other nodes run "+escape.Lines(newest)
 		}
 	}
 	if text := s.GetLeaving(); text != "" {
@@ -200,7 +201,7 @@ func nodeFacts(r *web.Request, n *keyring.Node) []ui.Cell {
 	}
 	if n.Reason != "" {
 		facts = append(facts,
-			ui.Cell{Label: "Reason", Text: ui.Printable(n.Reason), Small: ui.Time(n.StateSince, now)})
+			ui.Cell{Label: "Reason", Text: escape.Lines(n.Reason), Small: ui.Time(n.StateSince, now)})
 	}
 
 	if k := r.View.Keyring.Keys[n.ProvisioningKey]; k != nil {
@@ -211,8 +212,8 @@ func nodeFacts(r *web.Request, n *keyring.Node) []ui.Cell {
 			Small: k.ID})
 	}
 	if by := n.Voucher; by != nil {
-		facts = append(facts, ui.Cell{Label: "Vouched for", Text: ui.Printable(by.Subject),
-			Small: "by " + ui.Printable(by.Issuer)})
+		facts = append(facts, ui.Cell{Label: "Vouched for", Text: escape.Lines(by.Subject),
+			Small: "by " + escape.Lines(by.Issuer)})
 	}
 	facts = append(facts, ui.Cell{Label: "Certificate", Text: "until " + ui.Time(n.CertExpiresAt, now)})
 	return append(append(facts, addressFacts(r, n)...), ui.Cell{Label: "ID", Text: n.ID, Code: true})
@@ -231,14 +232,14 @@ func addressFacts(r *web.Request, n *keyring.Node) []ui.Cell {
 	}
 	facts := []ui.Cell{{Label: "Dials out", Text: health.Connected(report)}}
 	if report.Entrance != "" {
-		facts = append(facts, ui.Cell{Label: "Entrance", Text: ui.Printable(report.Entrance), Code: true})
+		facts = append(facts, ui.Cell{Label: "Entrance", Text: escape.Lines(report.Entrance), Code: true})
 	}
 
 	for _, l := range report.Links {
 		if to := r.View.Keyring.Nodes[l.NodeId]; to != nil {
 			fact := ui.Cell{Label: "To " + to.Name, State: ui.OK, Text: "connected"}
 			if l.Error != "" {
-				fact.State, fact.Text, fact.Small = ui.Bad, "not connected", ui.Printable(l.Error)
+				fact.State, fact.Text, fact.Small = ui.Bad, "not connected", escape.Lines(l.Error)
 			}
 			if l.Relayed {
 				fact.State, fact.Text = ui.OK, "through a relay"

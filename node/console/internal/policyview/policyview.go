@@ -9,6 +9,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/diag/wording"
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/text/escape"
 	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/node/access"
@@ -95,7 +96,7 @@ func AddressesCell(addresses []string) (c ui.Cell) {
 	}
 
 	for _, address := range addresses {
-		line := ui.HostLine{ui.Printable(address)}
+		line := ui.HostLine{escape.Lines(address)}
 		if len(address) > ui.MaxUnbrokenWord {
 			line = strings.SplitAfter(line[0], ".")
 		}

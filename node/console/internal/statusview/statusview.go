@@ -10,6 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/health"
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/release/compat"
+	"github.com/iapmesh/iapmesh/internal/text/escape"
 	"github.com/iapmesh/iapmesh/node/access"
 	"github.com/iapmesh/iapmesh/node/console/internal/ui"
 	"github.com/iapmesh/iapmesh/node/console/internal/web"
@@ -19,12 +20,12 @@ import (
 
 // Problem combines a warning with advice, usually from health.AdviceAbout, and links to its subject.
 func Problem(r *web.Request, w *iapmeshv1.Warning, a health.Advice) ui.Problem {
-	name, link := ui.Printable(w.Subject), ui.Cell{}
+	name, link := escape.Lines(w.Subject), ui.Cell{}
 	if slices.Contains(ProviderWarnings, w.Kind) {
 		link = ui.Cell{Text: "Show the identity providers", Link: "/access/providers"}
 	} else if request := emergencyOf(r, w); request != nil {
 		link = ui.Cell{Text: "Show the request and its activity", Link: ui.AccessRequestURL(request.Id)}
-		a.Meaning += " Their reason: “" + ui.Printable(request.Reason) + "”"
+		a.Meaning += " Their reason: “" + escape.Lines(request.Reason) + "”"
 	} else if n := r.View.Keyring.Nodes[w.Subject]; n != nil {
 		name, link = n.Name, ui.Cell{Text: "Show " + n.Name, Link: "/nodes/" + n.ID}
 	} else if k := r.View.Keyring.Keys[w.Subject]; k != nil {

@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/page"
+	"github.com/iapmesh/iapmesh/internal/text/escape"
 )
 
 // Values of Cell.State. Each has a color and a shape, and is always accompanied by text.
@@ -72,11 +73,11 @@ func (t *Table) Heads() []Cell {
 	return out
 }
 
-// Add appends a row and sanitizes its text with Printable. The row must have a cell for each column.
+// Add appends a row and escapes its text. The row must have a cell for each column.
 func (t *Table) Add(cells ...Cell) *Row {
 	for i, head := range t.Heads() {
 		c := &cells[i]
-		c.Label, c.Number, c.Text, c.Small = head.Text, head.Number, Printable(c.Text), Printable(c.Small)
+		c.Label, c.Number, c.Text, c.Small = head.Text, head.Number, escape.Lines(c.Text), escape.Lines(c.Small)
 	}
 	t.Rows = append(t.Rows, Row{Cells: cells})
 	return &t.Rows[len(t.Rows)-1]
@@ -152,7 +153,7 @@ func Options(chosen string, pairs ...string) []Option {
 func FilterOptions(chosen, label string, values []string) []Option {
 	out := Options(chosen, "", label)
 	for _, value := range values {
-		out = append(out, Option{value, Printable(value), value == chosen})
+		out = append(out, Option{value, escape.Lines(value), value == chosen})
 	}
 	return out
 }

@@ -6,28 +6,19 @@ import (
 	"unicode"
 	"unicode/utf8"
 
+	"github.com/iapmesh/iapmesh/internal/text/escape"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/node/console/internal/configedit"
 )
-
-// Printable replaces control characters, which untrusted text could use to hide or reorder a page's content.
-func Printable(text string) string {
-	return strings.Map(func(r rune) rune {
-		if unicode.IsControl(r) && r != '\n' || unicode.Is(unicode.Bidi_Control, r) {
-			return utf8.RuneError
-		}
-		return r
-	}, text)
-}
 
 // Capitalize makes text printable and capitalizes it, unless it starts with a name like ana@example.com.
 func Capitalize(text string) string {
 	first, size := utf8.DecodeRuneInString(text)
 	firstWord, _, _ := strings.Cut(text, " ")
 	if size == 0 || strings.ContainsAny(strings.TrimSuffix(firstWord, "."), "@/.-#") {
-		return Printable(text)
+		return escape.Lines(text)
 	}
-	return string(unicode.ToUpper(first)) + Printable(text[size:])
+	return string(unicode.ToUpper(first)) + escape.Lines(text[size:])
 }
 
 // Sentence turns the message of an error or a warning into a printable sentence.

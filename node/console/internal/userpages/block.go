@@ -14,6 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/blockaddr"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/text/escape"
 	"github.com/iapmesh/iapmesh/internal/text/shell"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/console/internal/auditview"
@@ -120,7 +121,7 @@ func confirmBlockUser(r *web.Request) (*web.Page, error) {
 		}
 	}
 
-	name := ui.Printable(cmp.Or(accounts[0].email, user))
+	name := escape.Lines(cmp.Or(accounts[0].email, user))
 	heading := "Block " + name + "?"
 	if blocked == len(accounts) {
 		heading = name + " is already blocked"
@@ -150,13 +151,13 @@ func blockUserChoice(r *web.Request, c candidate, sessions []*iapmeshv1.SessionS
 	}
 
 	provider, _, _ := strings.Cut(c.subject, "/")
-	choice := ui.Choice{Title: "The account " + ui.Printable(c.subject), Description: c.says + ".",
+	choice := ui.Choice{Title: "The account " + escape.Lines(c.subject), Description: c.says + ".",
 		Button: &ui.Action{Do: c.subject, Class: ui.ConfirmButton,
 			Text: "Block the account, end " + ui.Count(own, "session")},
 		Effects: []ui.Cell{{Text: "All of its sessions end immediately, in every region. Open " +
 			"connections are closed."},
 			{Text: "New sign-ins are refused until the account is unblocked."},
-			{Text: "The account at " + ui.Printable(provider) + " is not affected. Block it there, too."}}}
+			{Text: "The account at " + escape.Lines(provider) + " is not affected. Block it there, too."}}}
 
 	if own == 0 {
 		choice.Button.Text = "Block the account"
@@ -215,11 +216,11 @@ func (c candidate) addressEffects(all []candidate) []ui.Cell {
 		return []ui.Cell{{Text: "The account has no verified email address of its own, so the user could sign in " +
 			"again under a different ID."}}
 	}
-	effects := []ui.Cell{{Text: "New accounts with " + ui.Printable(c.email) +
+	effects := []ui.Cell{{Text: "New accounts with " + escape.Lines(c.email) +
 		" are refused too, at every identity provider."}}
 	if others := addresses[0].Spared; len(others) > 0 {
 		effects = append(effects,
-			ui.Cell{Text: "This block does not apply to " + ui.Printable(health.Some(others)) +
+			ui.Cell{Text: "This block does not apply to " + escape.Lines(health.Some(others)) +
 				", with the same email address."})
 	}
 	return effects
@@ -272,7 +273,7 @@ func withApprovals(r *web.Request, block ui.Choice, c candidate) []ui.Choice {
 			request.Group))
 	}
 
-	memberships, list := ui.Count(len(approved), "membership"), ui.Printable(ui.List(names))
+	memberships, list := ui.Count(len(approved), "membership"), escape.Lines(ui.List(names))
 	both := ui.Choice{Title: block.Title + " and its approvals",
 		Description: "Choose this if the account may be compromised.",
 		Effects: append(slices.Clone(block.Effects),

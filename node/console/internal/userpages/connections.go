@@ -11,6 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit/auditsummary"
 	"github.com/iapmesh/iapmesh/cluster/health"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/escape"
 	"github.com/iapmesh/iapmesh/internal/text/shell"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/console/internal/auditview"
@@ -119,7 +120,7 @@ func routesWithConnections(r *web.Request, chosen string) []ui.Option {
 		}
 	}
 	if !known {
-		all = append(all, ui.Options(chosen, chosen, ui.Printable(chosen))...)
+		all = append(all, ui.Options(chosen, chosen, escape.Lines(chosen))...)
 	}
 	return all
 }

@@ -9,6 +9,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/devicelist"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/escape"
 	"github.com/iapmesh/iapmesh/internal/text/shell"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/console/internal/ui"
@@ -121,7 +122,7 @@ func showDevices(r *web.Request) (*web.Page, error) {
 		Lead:    "Managed devices seen in a current session or at a user's last sign-in, and blocked devices."}
 	if data.User != "" {
 		name := r.UserCell(data.User).Text
-		s.Heading = ui.Printable(name) + " has " + ui.Count(total, "device")
+		s.Heading = escape.Lines(name) + " has " + ui.Count(total, "device")
 		s.Command += " " + shell.Operand(name)
 	}
 	return s, nil
@@ -141,7 +142,7 @@ func addListedDevice(r *web.Request, t *ui.Table, d *devicelist.Device, block *k
 	case d.Sessions > 0:
 		status = ui.Cell{State: ui.OK, Text: "Signed in", Small: ui.Count(d.Sessions, "session")}
 	}
-	button.Hidden = ui.Printable(d.Name)
+	button.Hidden = escape.Lines(d.Name)
 	if !r.HasRole(keyring.Operator) {
 		button = nil
 	}
@@ -203,14 +204,14 @@ func confirmBlockDevice(r *web.Request) (*web.Page, error) {
 		data.Needs, data.Choices[0].Button = r.RoleHint(keyring.Operator, "block devices"), nil
 	}
 
-	title := "Block " + ui.Printable(d.Name)
+	title := "Block " + escape.Lines(d.Name)
 	return &web.Page{Section: "Users", Title: title, Heading: title + "?", Data: data,
 		Lead:    "Nothing has been changed yet.",
 		Command: "iapmesh revoke device --block --wait " + shell.Operand(d.Name)}, nil
 }
 
 func blockDeviceChoice(r *web.Request, d *devicelist.Device) ui.Choice {
-	choice := ui.Choice{Title: "The device " + ui.Printable(d.Name),
+	choice := ui.Choice{Title: "The device " + escape.Lines(d.Name),
 		Button: &ui.Action{Do: "block", Class: ui.ConfirmButton, Text: "Block the device"},
 		Effects: []ui.Cell{
 			{Text: "All sessions that presented its certificate end in every region, including administrators' " +
@@ -227,7 +228,7 @@ func blockDeviceChoice(r *web.Request, d *devicelist.Device) ui.Choice {
 	case len(d.Users) == 0:
 		choice.Description = "No known sign-in used this device. Check its ID: a misspelled ID blocks nothing."
 	default:
-		choice.Description = "Used by " + ui.Printable(ui.List(d.Users)) + ", most recently " +
+		choice.Description = "Used by " + escape.Lines(ui.List(d.Users)) + ", most recently " +
 			ui.OnTime(d.SignedInAt, r.Now()) + "."
 	}
 	if d.Sessions > 0 {

@@ -10,6 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/text/escape"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/internal/text/shell"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -182,10 +183,10 @@ func confirmEndMembership(r *web.Request) (*web.Page, error) {
 		return s, nil
 	}
 
-	user, group := ui.Printable(personName(request.Requester)), identity.TemporaryPrefix+request.Group
+	user, group := escape.Lines(personName(request.Requester)), identity.TemporaryPrefix+request.Group
 	s.Heading, s.Lead = "End the membership of "+user+" in "+group+"?", "Nothing has been changed yet."
 	choice := ui.Choice{Title: "The request from " + user,
-		Description: "Reason: “" + ui.Printable(request.Reason) + "”",
+		Description: "Reason: “" + escape.Lines(request.Reason) + "”",
 		Button:      &ui.Action{Do: "end-membership", Class: ui.ConfirmButton, Text: "End the membership"},
 		Effects: []ui.Cell{{Text: "The membership ends immediately, with all its extensions."},
 			{Text: "Open connections that depend on it are closed."}}}
@@ -282,14 +283,14 @@ func showAccessRequest(r *web.Request) (*web.Page, error) {
 	}
 
 	return &web.Page{Section: "Applications", Title: "Access request", Data: data,
-		Heading: ui.Printable("Request from " + ui.Clip(user) + " for " + group),
+		Heading: escape.Lines("Request from " + ui.Clip(user) + " for " + group),
 		Command: "iapmesh query audit --limit 0 --membership " + shell.Quote(id)}, nil
 }
 
 func requestFacts(r *web.Request, request *iapmeshv1.AccessRequest) []ui.Cell {
 	now, name := r.Now(), personName(request.Requester)
 	status := requestState(r, request, inactiveReasons(r))
-	status.Label, status.Small = "State", ui.Printable(status.Small)
+	status.Label, status.Small = "State", escape.Lines(status.Small)
 
 	duration := ui.Cell{Label: "Requested", Text: phrase.Duration(request.Duration.AsDuration())}
 	if request.Granted != nil {
@@ -303,9 +304,9 @@ func requestFacts(r *web.Request, request *iapmeshv1.AccessRequest) []ui.Cell {
 		ends.Label = "Ended"
 	}
 
-	return []ui.Cell{status, {Label: "Reason", Text: ui.Printable(request.Reason)},
-		{Label: "User", Text: ui.Printable(name), Link: ui.UserURL(name),
-			Small: ui.Printable(request.Requester.GetSubject())},
+	return []ui.Cell{status, {Label: "Reason", Text: escape.Lines(request.Reason)},
+		{Label: "User", Text: escape.Lines(name), Link: ui.UserURL(name),
+			Small: escape.Lines(request.Requester.GetSubject())},
 		{Label: "Group", Text: identity.TemporaryPrefix + request.Group,
 			Link: ui.UserURL(identity.TemporaryPrefix + request.Group)},
 		{Label: "Asked", Text: ui.Time(state.Time(request.AskedAt), now)}, duration, ends}
@@ -314,10 +315,10 @@ func requestFacts(r *web.Request, request *iapmeshv1.AccessRequest) []ui.Cell {
 // recordedFacts describes a request that remains only in the audit log.
 func recordedFacts(r *web.Request, t *access.Trail) []ui.Cell {
 	facts := []ui.Cell{{Label: "State", Text: "Over", Small: "Only in the audit log"},
-		{Label: "User", Text: ui.Printable(t.User), Link: ui.UserURL(t.User)}}
+		{Label: "User", Text: escape.Lines(t.User), Link: ui.UserURL(t.User)}}
 	for _, step := range t.Steps {
 		if step.Detail["action"] == "access.request" {
-			facts = append(facts, ui.Cell{Label: "Reason", Text: ui.Printable(step.Detail["reason"])},
+			facts = append(facts, ui.Cell{Label: "Reason", Text: escape.Lines(step.Detail["reason"])},
 				ui.Cell{Label: "Asked", Text: ui.Time(step.Time, r.Now())})
 		}
 	}

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/escape"
 	"github.com/iapmesh/iapmesh/internal/text/shell"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/access"
@@ -111,7 +112,7 @@ func showSessions(r *web.Request) (*web.Page, error) {
 		s.Lead += " Each browser, CLI login and step-up has its own session."
 	}
 	if data.User != "" {
-		s.Heading = ui.Printable(r.UserCell(data.User).Text) + " has " + ui.Count(all, "session")
+		s.Heading = escape.Lines(r.UserCell(data.User).Text) + " has " + ui.Count(all, "session")
 		s.Command += " " + shell.Operand(data.User)
 		data.Sessions.Empty, data.Blocked.Rows = "No matching sessions.", nil
 	}

@@ -6,6 +6,7 @@ import (
 	"slices"
 
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/text/escape"
 	"github.com/iapmesh/iapmesh/internal/text/shell"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/console/internal/ui"
@@ -26,7 +27,7 @@ func confirmUnblockUser(r *web.Request) (*web.Page, error) {
 		}
 	}
 
-	name := ui.Printable(ui.Clip(cmp.Or(who.Email, who.Subject, "The user")))
+	name := escape.Lines(ui.Clip(cmp.Or(who.Email, who.Subject, "The user")))
 	backLink := ui.Cell{Text: "Cancel", Link: ui.UserURL(who.Subject)}
 	block := r.View.Keyring.BlockOf(&who)
 	if block == nil {
@@ -48,19 +49,19 @@ func confirmUnblockUser(r *web.Request) (*web.Page, error) {
 // unblockChoice explains what lifting a block does. The block may belong to another account, because a block
 // also covers its account's email addresses.
 func unblockChoice(r *web.Request, who *identity.Identity, block *keyring.Revocation) ui.Choice {
-	account := ui.Printable(block.Value)
+	account := escape.Lines(block.Value)
 	choice := ui.Choice{Title: "The account " + account,
 		Description: r.Humanize(block.By) + " blocked it " + ui.OnTime(block.At, r.Now()) + ".",
 		Button:      &ui.Action{Do: "unblock", Text: "Unblock the account"},
 		Effects: []ui.Cell{{Text: "The account can sign in again, with the access that the policies give it."},
 			{Text: "Sessions from before the block stay ended."}}}
 	if block.Reason != "" {
-		choice.Description += " Reason: “" + ui.Printable(block.Reason) + "”"
+		choice.Description += " Reason: “" + escape.Lines(block.Reason) + "”"
 	}
 
 	if block.Value != who.Subject {
 		choice.Effects = append(choice.Effects, ui.Cell{State: ui.Warn,
-			Text: ui.Printable(who.Subject) + " is refused because the block of " + account +
+			Text: escape.Lines(who.Subject) + " is refused because the block of " + account +
 				" covers its email address. Lifting that block unblocks both accounts."})
 	}
 
@@ -68,7 +69,7 @@ func unblockChoice(r *web.Request, who *identity.Identity, block *keyring.Revoca
 	for _, subject := range slices.Sorted(maps.Keys(all)) {
 		if other := all[subject]; subject != block.Value && other.Block && other.Refuses(who) {
 			choice.Effects = append(choice.Effects, ui.Cell{State: ui.Warn,
-				Text: "The user stays refused until you also unblock " + ui.Printable(subject) +
+				Text: "The user stays refused until you also unblock " + escape.Lines(subject) +
 					", whose block covers the same email address."})
 		}
 	}

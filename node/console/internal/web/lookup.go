@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/text/escape"
 	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/console/internal/ui"
@@ -91,7 +92,7 @@ var (
 
 // Humanize prepares a message from the API for display, with node names instead of IDs and readable times.
 func (r *Request) Humanize(text string) string {
-	return idOfNode.ReplaceAllStringFunc(r.HumanizeTimes(ui.Printable(text)), func(found string) string {
+	return idOfNode.ReplaceAllStringFunc(r.HumanizeTimes(escape.Lines(text)), func(found string) string {
 		if strings.HasSuffix(found, "/") {
 			return found
 		}
@@ -112,9 +113,9 @@ func (r *Request) HumanizeTimes(text string) string {
 // DescribeBlock says who blocked a user or a device, when and why, as in
 // "Blocked by admin/ana today at 09:14. Reason: “left”."
 func (r *Request) DescribeBlock(block *keyring.Revocation) string {
-	text := "Blocked by " + ui.Printable(r.Humanize(block.By)) + " " + ui.OnTime(block.At, r.Now()) + "."
+	text := "Blocked by " + escape.Lines(r.Humanize(block.By)) + " " + ui.OnTime(block.At, r.Now()) + "."
 	if block.Reason != "" {
-		text += " Reason: “" + ui.Printable(block.Reason) + "”."
+		text += " Reason: “" + escape.Lines(block.Reason) + "”."
 	}
 	return text
 }

@@ -5,6 +5,7 @@ import (
 	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/text/escape"
 	"github.com/iapmesh/iapmesh/internal/text/shell"
 	"github.com/iapmesh/iapmesh/node/console/internal/ui"
 )
@@ -57,9 +58,9 @@ func claimsOf(r *Request, address string, link func(account string) string) *Unv
 		return nil
 	}
 
-	note := &UnverifiedNote{Address: ui.Printable(address), More: max(0, len(found)-maxClaimants)}
+	note := &UnverifiedNote{Address: escape.Lines(address), More: max(0, len(found)-maxClaimants)}
 	for _, e := range found[:len(found)-note.More] {
-		account := claimant{Name: ui.Printable(e.Subject), URL: link(e.Subject)}
+		account := claimant{Name: escape.Lines(e.Subject), URL: link(e.Subject)}
 		if r.View.Keyring.BlockOf(&identity.Identity{Subject: e.Subject}) == nil {
 			account.BlockURL = "/sessions/block?user=" + url.QueryEscape(e.Subject)
 			account.BlockCommand = "iapmesh revoke user --block --wait " + shell.Operand(e.Subject)
