@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"slices"
 	"time"
+
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 )
 
 // Loss is a missing range of a node's log, from record From of Run up to but not including record To of
@@ -64,11 +66,11 @@ func (l Loss) String() string {
 	what := l.records()
 	switch {
 	case !l.Since.IsZero() && !l.Until.IsZero():
-		what += fmt.Sprintf(", written between %s and %s", stamp(l.Since), stamp(l.Until))
+		what += fmt.Sprintf(", written between %s and %s", phrase.Time(l.Since), phrase.Time(l.Until))
 	case !l.Since.IsZero():
-		what += ", written after " + stamp(l.Since)
+		what += ", written after " + phrase.Time(l.Since)
 	case !l.Until.IsZero():
-		what += ", written before " + stamp(l.Until)
+		what += ", written before " + phrase.Time(l.Until)
 	}
 	if l.Unproved {
 		what += ": stored, but the proof is lost"

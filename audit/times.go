@@ -4,6 +4,8 @@ import (
 	"fmt"
 	"slices"
 	"time"
+
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 )
 
 // maxDrift is the maximum difference between a record's timestamp and the times of the surrounding
@@ -86,11 +88,11 @@ func (t *times) check(s *runState, c Checkpoint, stored time.Time) {
 
 	if t.late.at.After(to.Add(maxDrift)) {
 		s.flag(FindingForged, t.late.seq, t.late.seq+1,
-			fmt.Sprintf("it is dated %s, and was signed by %s", stamp(t.late.at), stamp(to)))
+			fmt.Sprintf("it is dated %s, and was signed by %s", phrase.Time(t.late.at), phrase.Time(to)))
 	}
 	if !t.early.at.IsZero() && t.early.at.Before(from.Add(-maxDrift)) {
 		s.flag(FindingForged, t.early.seq, t.early.seq+1,
-			fmt.Sprintf("it is dated %s, and was written after %s", stamp(t.early.at), stamp(from)))
+			fmt.Sprintf("it is dated %s, and was written after %s", phrase.Time(t.early.at), phrase.Time(from)))
 	}
 
 	t.last, t.early, t.late = c.Time, dated{}, dated{}
@@ -103,5 +105,3 @@ func (t *times) clock(s *runState, c Checkpoint, by time.Duration, what string) 
 		s.flag(FindingClock, c.Size, c.Size, fmt.Sprintf("the node's clock %s %s", what, by.Round(time.Second)))
 	}
 }
-
-func stamp(t time.Time) string { return t.UTC().Format(time.RFC3339) }

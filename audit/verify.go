@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fileformat"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 )
 
 // FindingKind classifies a problem found in an audit log.
@@ -219,7 +220,7 @@ func (d deletion) explain(findings []Finding) {
 			}
 			f.Kind = FindingDeleted
 			f.Text = fmt.Sprintf("records %d to %d were deleted after %s; the node had signed the last one by %s",
-				f.From, f.To-1, after, stamp(d.signed))
+				f.From, f.To-1, after, phrase.Time(d.signed))
 		}
 	}
 }

@@ -10,6 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/diag/wording"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/text/names"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 )
 
 // AdminRole determines what an administrator may do.
@@ -102,10 +103,10 @@ func (a *Admin) Check(now time.Time) error {
 	switch {
 	case !a.RevokedAt.IsZero():
 		return fault.New(fault.Denied, "administrator %s: credential %s revoked at %s", a.Name,
-			a.ID, stamp(a.RevokedAt))
+			a.ID, phrase.Time(a.RevokedAt))
 	case a.ExpiresAt.IsZero() || over(a.ExpiresAt, now):
 		return fault.New(fault.Denied, "administrator %s: credential %s expired at %s", a.Name,
-			a.ID, stamp(a.ExpiresAt))
+			a.ID, phrase.Time(a.ExpiresAt))
 	}
 	return nil
 }

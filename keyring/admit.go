@@ -12,6 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/text/names"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 )
 
 // JoinFacts describes a node's join request, which is checked against the scope of the provisioning key.
@@ -86,16 +87,17 @@ func ruleState(k *Key, f *JoinFacts) error {
 	case KeyExhausted:
 		return exhausted(k)
 	case KeyExpired:
-		return refuse(k, "expired at %s", stamp(k.ExpiresAt))
+		return refuse(k, "expired at %s", phrase.Time(k.ExpiresAt))
 	case KeyRetiring:
 		if over(k.GraceUntil, f.Now) {
-			return refuse(k, "rotated: its grace ended at %s; use its successor %s", stamp(k.GraceUntil), k.Successor)
+			return refuse(k, "rotated: its grace ended at %s; use its successor %s",
+				phrase.Time(k.GraceUntil), k.Successor)
 		}
 		return nil
 	case KeyRetired:
 		return refuse(k, "retired: use its successor %s", k.Successor)
 	case KeyRevoked:
-		return refuse(k, "revoked at %s", stamp(k.RevokedAt))
+		return refuse(k, "revoked at %s", phrase.Time(k.RevokedAt))
 	case KeySuspended:
 		return refuse(k, "suspended by an operator")
 	case KeyPending:
@@ -113,14 +115,14 @@ func ruleState(k *Key, f *JoinFacts) error {
 
 func ruleNotBefore(k *Key, f *JoinFacts) error {
 	if f.Now.Add(Skew).Before(k.NotBefore) {
-		return refuse(k, "not_before: valid from %s", stamp(k.NotBefore))
+		return refuse(k, "not_before: valid from %s", phrase.Time(k.NotBefore))
 	}
 	return nil
 }
 
 func ruleExpiresAt(k *Key, f *JoinFacts) error {
 	if k.ExpiresAt.IsZero() || over(k.ExpiresAt, f.Now) {
-		return refuse(k, "expired at %s", stamp(k.ExpiresAt))
+		return refuse(k, "expired at %s", phrase.Time(k.ExpiresAt))
 	}
 	return nil
 }
@@ -141,7 +143,7 @@ func exhausted(k *Key) error {
 	}
 	by := make([]string, len(last))
 	for i, u := range last {
-		by[i] = u.Node + " (" + u.Name + ") at " + stamp(u.At)
+		by[i] = u.Node + " (" + u.Name + ") at " + phrase.Time(u.At)
 	}
 	return fault.New(fault.Exhausted, "key %s: all its uses are taken: %d of %d, most recently by %s", k.ID,
 		k.Uses, k.MaxUses,

@@ -6,6 +6,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 )
 
 // AwaitsApproval reports whether the key is waiting for a second administrator's approval. It returns false
@@ -50,7 +51,7 @@ func ApproveKey(k Key, r ApproveRequest) (approved Key, predecessor *Key, err er
 			k.ProposedBy)
 	case over(k.ExpiresAt, r.Now):
 		return k, nil, fault.New(fault.Conflict, "key %s: approve: it expired at %s: issue another key",
-			k.ID, stamp(k.ExpiresAt))
+			k.ID, phrase.Time(k.ExpiresAt))
 	}
 
 	if err := validText("approved_by", r.By, MaxBy); err != nil {

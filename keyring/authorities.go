@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 )
 
 // MaxAuthorities is the maximum number of CAs that a mesh has at one time, counting the active CA, the
@@ -30,7 +31,7 @@ func CanPrepare(known map[string]*Authority) error {
 			return fault.New(fault.Conflict,
 				"a CA rotation is in progress: CA %s was prepared at %s and becomes active once every live node "+
 					"has received it", a.Serial,
-				stamp(a.CreatedAt))
+				phrase.Time(a.CreatedAt))
 		case AuthorityActive:
 			active = true
 		}

@@ -10,6 +10,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/text/names"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 )
 
 // NodeID derives a node's ID from its certificate key. The ID is "n-" followed by 16 characters from a-z and
@@ -149,10 +150,10 @@ func ResumeJoin(k Key, n Node, id JoinIdentity) error {
 			"join %s: its id or one of its keys belongs to another join: join again with a new id and new keys",
 			id.JoinID)
 	case k.State == KeyRevoked:
-		return refuse(&k, "revoked at %s", stamp(k.RevokedAt))
+		return refuse(&k, "revoked at %s", phrase.Time(k.RevokedAt))
 	case !n.Trusted():
 		return fault.New(fault.Denied, "node %s is %s since %s: join again with a new id and new keys", n.ID,
-			n.State, stamp(n.StateSince))
+			n.State, phrase.Time(n.StateSince))
 	}
 	return nil
 }

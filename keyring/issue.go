@@ -9,6 +9,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/text/names"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 )
 
 // Defaults and limits for a provisioning key's scope and lifetime.
@@ -104,7 +105,7 @@ func IssueKey(r KeyRequest) (Key, error) {
 	if !k.ExpiresAt.After(r.Now) {
 		return Key{}, fault.New(fault.Invalid, "key %s: not_before and ttl: it would expire at %s, before it "+
 			"is issued",
-			k.ID, stamp(k.ExpiresAt))
+			k.ID, phrase.Time(k.ExpiresAt))
 	}
 
 	if r.MaxUses != nil {
@@ -162,7 +163,7 @@ func validKeyRequest(r KeyRequest) error {
 		return fault.New(fault.Invalid, "replace_after: %v: must be between %v and %v", r.ReplaceAfter,
 			MinReplaceAfter, LeftAfter)
 	case r.NotBefore.After(r.Now.Add(MaxKeyTTL)):
-		return fault.New(fault.Invalid, "not_before: %s is more than %v in the future", stamp(r.NotBefore),
+		return fault.New(fault.Invalid, "not_before: %s is more than %v in the future", phrase.Time(r.NotBefore),
 			MaxKeyTTL)
 	}
 	return validText("created_by", r.By, MaxBy)
@@ -182,6 +183,3 @@ func plainPrefix(p netip.Prefix) (netip.Prefix, error) {
 	}
 	return p.Masked(), nil
 }
-
-// stamp formats a time for use in error messages.
-func stamp(t time.Time) string { return t.UTC().Format(time.RFC3339) }

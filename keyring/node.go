@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 )
 
 // How long a node may be silent before its state changes.
@@ -62,7 +63,7 @@ func (n Node) toChecked(s NodeState, reason string, now time.Time) (Node, error)
 
 func nodeConflict(n *Node, what string) error {
 	return fault.New(fault.Conflict, "node %s: %s: it is %s (since %s)", n.ID, what, n.State,
-		stamp(n.StateSince))
+		phrase.Time(n.StateSince))
 }
 
 // ConfirmNode changes an enrolled node to active. It is a no-op for an active node, so the request can be

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 )
 
 // Pin returns the SHA-256 hash of a certificate's public key (SPKI).
@@ -87,7 +88,7 @@ func withClockHint(err error, leaf *x509.Certificate, now time.Time) error {
 		return err
 	}
 	return fmt.Errorf("%w: it is valid from %s to %s, and this machine's clock says %s: check the clock",
-		err, stamp(leaf.NotBefore), stamp(leaf.NotAfter), stamp(now))
+		err, phrase.Time(leaf.NotBefore), phrase.Time(leaf.NotAfter), phrase.Time(now))
 }
 
 // clampToValidity returns the nearest time within c's validity period if now is outside it by at most Skew.

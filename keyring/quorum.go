@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 )
 
 // QuorumFacts is the leader's knowledge of the voting control nodes.
@@ -61,7 +62,7 @@ func QuorumAfter(f QuorumFacts, removing []string) error {
 		return fault.New(fault.Unavailable,
 			"cannot tell yet whether the mesh keeps quorum without %d of %d control nodes: node %s has only been "+
 				"the leader since %s, and %s; try again",
-			taken, len(voters), f.Leader, stamp(f.ListeningSince), strings.Join(silent, ", "))
+			taken, len(voters), f.Leader, phrase.Time(f.ListeningSince), strings.Join(silent, ", "))
 	}
 
 	what := "add control nodes first"
@@ -99,9 +100,9 @@ func (f QuorumFacts) describeSilence(n *Node) string {
 	at := f.Heard[n.ID]
 	switch {
 	case n.State == NodeExpired:
-		return fmt.Sprintf("%s (%s) expired at %s", n.Name, n.ID, stamp(n.StateSince))
+		return fmt.Sprintf("%s (%s) expired at %s", n.Name, n.ID, phrase.Time(n.StateSince))
 	case at.IsZero():
-		return fmt.Sprintf("%s (%s) has not been heard from since %s", n.Name, n.ID, stamp(f.ListeningSince))
+		return fmt.Sprintf("%s (%s) has not been heard from since %s", n.Name, n.ID, phrase.Time(f.ListeningSince))
 	}
-	return fmt.Sprintf("%s (%s) has been silent since %s", n.Name, n.ID, stamp(at))
+	return fmt.Sprintf("%s (%s) has been silent since %s", n.Name, n.ID, phrase.Time(at))
 }

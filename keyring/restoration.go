@@ -15,6 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/diag/wording"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 )
 
 // RestorationKind identifies the source from which the replicated state was restored.
@@ -112,7 +113,7 @@ func (s *RestorationStatement) VerifySigner(by *Admin, signature []byte, now tim
 	}
 	if d := now.Sub(s.Time); d > RestorationSkew || d < -RestorationSkew {
 		return fault.New(fault.Denied, "restore: it was signed at %s, more than %v from now: check the clocks, "+
-			"and restore again", stamp(s.Time),
+			"and restore again", phrase.Time(s.Time),
 			RestorationSkew)
 	}
 	return s.VerifySignature(by.PublicKey, signature)

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 )
 
 // The allowed range of Schedule.Every.
@@ -176,7 +177,7 @@ func ProposeSuccessor(k Key, r ProposalRequest) (successor Key, replaced *Key, e
 	// The rotator's clock may be ahead of the leader's.
 	if !RotationDue(k, r.Now.Add(min(Skew, k.RotateEvery/10))) {
 		return Key{}, nil, fault.New(fault.Conflict, "key %s: it cannot be rotated again until %s",
-			k.ID, stamp(NextRotation(k)))
+			k.ID, phrase.Time(NextRotation(k)))
 	}
 	if r.Replaced >= MaxProposals {
 		return Key{}, nil, fault.New(fault.Exhausted,

@@ -10,6 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/internal/text/names"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 )
 
 // SignedDenial is a revocation that an administrator signs when no leader is reachable. Each node that
@@ -97,8 +98,8 @@ func (s *Snapshot) CheckDenial(d *SignedDenial, now time.Time) error {
 	}
 
 	if d.At.After(now.Add(Skew)) || now.Sub(d.At) > d.Life() {
-		return fault.New(fault.Denied, "denial: it was signed at %s, and now it is %s: %w", stamp(d.At), stamp(now),
-			ErrTooOld)
+		return fault.New(fault.Denied, "denial: it was signed at %s, and now it is %s: %w",
+			phrase.Time(d.At), phrase.Time(now), ErrTooOld)
 	}
 
 	if err := by.Check(d.At); err != nil {
@@ -136,7 +137,7 @@ func (s *Snapshot) denialStands(d *SignedDenial) error {
 	case !by.RevokedAt.IsZero():
 		return by.Check(by.RevokedAt)
 	case s.lifted(d):
-		return fault.New(fault.Conflict, "denial of %s %s, signed at %s: %w", d.Kind, d.Value, stamp(d.At),
+		return fault.New(fault.Conflict, "denial of %s %s, signed at %s: %w", d.Kind, d.Value, phrase.Time(d.At),
 			ErrLifted)
 	case s.Refuses(&d.Denial):
 		return fault.New(fault.Conflict, "denial of %s %s: %w", d.Kind, d.Value, ErrSettled)

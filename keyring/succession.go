@@ -8,6 +8,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 )
 
 // After a long absence, a node may not know any of the mesh's current control nodes or CAs. Each CA therefore
@@ -63,7 +64,8 @@ func (s *Snapshot) VerifyLaterControlNode(leaf *x509.Certificate, succession []b
 		return fault.New(fault.Denied, "server: the mesh does not trust it as node/%s", id.Node)
 	case at.Before(leaf.NotBefore) || at.After(leaf.NotAfter):
 		return fault.New(fault.Unauthenticated, "server: its certificate is valid from %s to %s, and this "+
-			"machine's clock says %s: check the clock", stamp(leaf.NotBefore), stamp(leaf.NotAfter), stamp(now))
+			"machine's clock says %s: check the clock", phrase.Time(leaf.NotBefore), phrase.Time(leaf.NotAfter),
+			phrase.Time(now))
 	}
 
 	issuers := s.unexposedKeys()

@@ -47,7 +47,7 @@ type Search struct {
 func (s Search) Record(now time.Time) *audit.Record {
 	detail := map[string]string{"action": s.Action, "filter": phrase.Clip(s.Filter, maxFilter)}
 	if now.Sub(s.Time).Abs() > lateAfter {
-		detail["searched_at"] = s.Time.UTC().Format(time.RFC3339)
+		detail["searched_at"] = phrase.Time(s.Time)
 	}
 
 	return &audit.Record{Kind: audit.KindAdmin, Time: now, Actor: s.By, SourceIP: s.SourceIP, Detail: detail}

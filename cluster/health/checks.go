@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/diag"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -93,7 +94,7 @@ const profileNotice = 14 * 24 * time.Hour
 // CheckProfile checks when the profile of an administrator expires.
 func CheckProfile(name string, expires, now time.Time) *iapmeshv1.Check {
 	object := About(diag.CheckProfile, "profile of "+name, diag.Admin.Ref(name))
-	at := expires.UTC().Format(time.RFC3339)
+	at := phrase.Time(expires)
 	if expires.Sub(now) < profileNotice {
 		return AreaProfiles.Finding(object, "it expires at "+at+", and cannot be renewed after that",
 			"run iapmesh renew admin with this profile")

@@ -1,10 +1,9 @@
 package health
 
 import (
-	"fmt"
 	"slices"
-	"time"
 
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -21,21 +20,13 @@ func IsBroken(l *iapmeshv1.Link) bool {
 func LinkText(l *iapmeshv1.Link) string {
 	switch l.State {
 	case iapmeshv1.LinkState_LINK_STATE_WORKING:
-		return RoundTripText(l.RoundTrip.AsDuration())
+		return phrase.Short(l.RoundTrip.AsDuration())
 	case iapmeshv1.LinkState_LINK_STATE_CUT:
 		return "cut"
 	case iapmeshv1.LinkState_LINK_STATE_PARTIAL:
 		return "partly cut"
 	}
 	return "unknown"
-}
-
-// RoundTripText formats a round-trip time in whole milliseconds.
-func RoundTripText(d time.Duration) string {
-	if d < time.Millisecond {
-		return "<1 ms"
-	}
-	return fmt.Sprintf("%d ms", d.Round(time.Millisecond).Milliseconds())
 }
 
 // RootCauses returns the warnings that are not just symptoms of a cut link.

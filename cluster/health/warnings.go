@@ -149,7 +149,7 @@ func silence(s *iapmeshv1.NodeStatus) string {
 	if s.ReportedAt == nil {
 		return "it has not reported to this leader"
 	}
-	return "it has not reported since " + s.ReportedAt.AsTime().UTC().Format(time.RFC3339)
+	return "it has not reported since " + phrase.Time(s.ReportedAt.AsTime())
 }
 
 // Sort orders warnings by urgency, then kind, then age. Warnings about unavailable nodes are ordered by name

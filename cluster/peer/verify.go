@@ -12,6 +12,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fallback"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
@@ -164,7 +165,7 @@ func adminByRecord(view *keyring.Snapshot, cred *credential, want requirement, n
 	case now.After(admin.ExpiresAt.Add(keyring.Skew)):
 		return Info{}, attribute(fault.New(fault.Unauthenticated,
 			"verify peer: the credential of admin/%s expired at %s", admin.ID,
-			admin.ExpiresAt.UTC().Format(time.RFC3339)))
+			phrase.Time(admin.ExpiresAt)))
 	case want.policy != Admin:
 		return Info{}, fault.New(fault.Denied, "verify peer: admin/%s may not use this protocol: it is for %s",
 			admin.ID,

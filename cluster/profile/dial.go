@@ -25,6 +25,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/fallback"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 )
 
 // MaxAnswer is the maximum size of an API response, in bytes. The largest responses list every node that has
@@ -95,7 +96,7 @@ func (p *Profile) Dial() (*Client, error) {
 	}
 	if leaf := cert.Leaf; leaf != nil && clock().After(leaf.NotAfter) {
 		return nil, fault.New(fault.Unauthenticated, "the certificate of administrator %s expired at %s",
-			p.Name, leaf.NotAfter.UTC().Format(time.RFC3339))
+			p.Name, phrase.Time(leaf.NotAfter))
 	}
 
 	roots, err := p.RootPool()

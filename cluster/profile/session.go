@@ -9,6 +9,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 )
 
 // Session describes a short-lived profile from "iapmesh admin login".
@@ -59,7 +60,7 @@ func (p *Profile) checkSession(leaf *x509.Certificate, now time.Time) error {
 		return nil
 	}
 	return p.Session.ended(fault.New(fault.Unauthenticated, "the session of %s expired at %s", p.Name,
-		leaf.NotAfter.UTC().Format(time.RFC3339)))
+		phrase.Time(leaf.NotAfter)))
 }
 
 // unknownSession returns an error if the profile is short-lived and no control node completed a handshake

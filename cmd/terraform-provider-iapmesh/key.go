@@ -13,6 +13,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -266,7 +267,7 @@ func unusableReason(k *iapmeshv1.ProvisioningKey) string {
 	}
 	switch k.State {
 	case iapmeshv1.KeyState_KEY_STATE_REVOKED:
-		text := "was revoked by " + k.RevokedBy + " at " + k.RevokedAt.AsTime().Format(time.RFC3339) + reason
+		text := "was revoked by " + k.RevokedBy + " at " + phrase.Time(k.RevokedAt.AsTime()) + reason
 		if k.Rotator != "" {
 			return text + ". For a new key, replace the resource: terraform apply -replace=ADDRESS"
 		}

@@ -9,6 +9,7 @@ import (
 
 	"github.com/hashicorp/terraform-plugin-framework/types"
 
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/internal/text/units"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -30,7 +31,7 @@ func (l *lineage) current() *iapmeshv1.ProvisioningKey { return l.Keys[len(l.Key
 func (m *keyModel) setKey(k *iapmeshv1.ProvisioningKey) {
 	m.ID = types.StringValue(k.Id)
 	m.PublicKey = types.StringValue(hex.EncodeToString(k.PublicKey))
-	m.ExpiresAt = types.StringValue(k.ExpiresAt.AsTime().Format(time.RFC3339))
+	m.ExpiresAt = types.StringValue(phrase.Time(k.ExpiresAt.AsTime()))
 	m.Audience = textOrNull(k.TokenRule.GetAudience())
 
 	if m.Key.IsUnknown() {

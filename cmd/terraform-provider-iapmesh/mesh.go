@@ -13,6 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/client"
 	"github.com/iapmesh/iapmesh/cluster/profile"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 )
 
 const (
@@ -193,5 +194,5 @@ func expiryWarning(c *client.Client) string {
 	}
 	return fmt.Sprintf("The certificate of administrator %s expires at %s. Renew it before then: "+
 		"iapmesh renew admin",
-		name, expires.UTC().Format(time.RFC3339))
+		name, phrase.Time(expires))
 }

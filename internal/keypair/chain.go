@@ -8,6 +8,8 @@ import (
 	"slices"
 	"strings"
 	"time"
+
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 )
 
 // Chain is a server's certificate and the CA certificates that are sent with it.
@@ -96,9 +98,9 @@ func (c Chain) SignerProblem(now time.Time) string {
 func validityProblem(c *x509.Certificate, now time.Time) string {
 	switch {
 	case now.After(c.NotAfter):
-		return "expired at " + c.NotAfter.UTC().Format(time.RFC3339)
+		return "expired at " + phrase.Time(c.NotAfter)
 	case now.Before(c.NotBefore):
-		return "is not valid before " + c.NotBefore.UTC().Format(time.RFC3339)
+		return "is not valid before " + phrase.Time(c.NotBefore)
 	}
 	return ""
 }

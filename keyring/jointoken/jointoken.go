@@ -29,6 +29,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/internal/token/claimrule"
 	"github.com/iapmesh/iapmesh/internal/token/jwks"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -183,6 +184,6 @@ func checkTimes(c *jwt.Claims, now time.Time) (time.Time, error) {
 	default:
 		return issued, nil
 	}
-	return issued, refuse(problem, "it is valid from %s until %s", issued.UTC().Format(time.RFC3339),
-		expires.UTC().Format(time.RFC3339))
+	return issued, refuse(problem, "it is valid from %s until %s", phrase.Time(issued),
+		phrase.Time(expires))
 }

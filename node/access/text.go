@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"slices"
 	"strings"
-	"time"
 
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
@@ -48,7 +47,7 @@ func SignInText(u *iapmeshv1.AccessUser) string {
 
 	provider, _, _ := strings.Cut(u.Subject, "/")
 	text := fmt.Sprintf("They signed in with %s at %s. Their groups, as reported by %s at %s: %s.", provider,
-		u.SignedInAt.AsTime().Format(time.RFC3339), provider, u.CheckedAt.AsTime().Format(time.RFC3339), groups)
+		phrase.Time(u.SignedInAt.AsTime()), provider, phrase.Time(u.CheckedAt.AsTime()), groups)
 	text += StandingText(u)
 	if u.Blocked {
 		text += " An administrator has blocked them."
@@ -79,7 +78,7 @@ func endedText(u *iapmeshv1.AccessUser) string {
 	}
 	provider, _, _ := strings.Cut(u.Subject, "/")
 	return fmt.Sprintf(" At %s, %s refused or ended their sign-in, and has not confirmed one since: the "+
-		"account may be disabled.", u.ProviderEndedAt.AsTime().Format(time.RFC3339), provider)
+		"account may be disabled.", phrase.Time(u.ProviderEndedAt.AsTime()), provider)
 }
 
 // MayOpenText summarizes a user's rows in a response, for example "can access 3 of 4 routes".

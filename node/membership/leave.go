@@ -12,6 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fallback"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/identity"
@@ -148,7 +149,7 @@ func askToLeave(
 
 func errRevoked(id *identity.Identity, status *iapmeshv1.MembershipStatusResponse) error {
 	return fault.New(fault.Denied, "leave the mesh: node %s was revoked at %s", id.NodeID,
-		state.Time(status.Since).UTC().Format(time.RFC3339))
+		phrase.Time(state.Time(status.Since)))
 }
 
 // ClosedEnd returns the end of a stopped node's audit log, or nil if its spool cannot be read. Verification

@@ -15,6 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/leaderclient"
 	"github.com/iapmesh/iapmesh/cluster/peer"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/identity"
@@ -59,7 +60,7 @@ func (e *RemovedError) Error() string {
 	if e.ByRule() {
 		next = "it joins again when you start it with a valid key"
 	}
-	return fmt.Sprintf("node %s %s at %s%s; %s%s", e.NodeID, what, e.Since.UTC().Format(time.RFC3339), why, next,
+	return fmt.Sprintf("node %s %s at %s%s; %s%s", e.NodeID, what, phrase.Time(e.Since), why, next,
 		rest)
 }
 

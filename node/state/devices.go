@@ -10,6 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/node/resource"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -65,7 +66,7 @@ func (v *View) CheckDeviceCRL(ca *resource.DeviceCA, now time.Time) error {
 			"parts, and the mesh needs a complete one", name)
 	case !now.Before(Time(l.NextUpdate)):
 		return fault.New(fault.Unavailable, "the revocation list of the CA %.100q is out of date since %s", name,
-			Time(l.NextUpdate).UTC().Format(time.RFC3339))
+			phrase.Time(Time(l.NextUpdate)))
 	}
 	return nil
 }

@@ -4,6 +4,7 @@ package phrase
 
 import (
 	"fmt"
+	"strconv"
 	"strings"
 	"time"
 
@@ -46,6 +47,25 @@ func LargestUnit(d time.Duration) (n int, unit, symbol string) {
 		return int(d.Hours()), "hour", "h"
 	}
 	return int(d.Hours() / 24), "day", "d"
+}
+
+// Short formats a duration for a table, as in "0.4 ms", "340 ms", "1.2 s" or "12 min". Below ten milliseconds
+// or ten seconds, it keeps a tenth.
+func Short(d time.Duration) string {
+	tenths := func(unit time.Duration) string {
+		return strconv.FormatFloat(float64(d.Round(unit/10))/float64(unit), 'f', -1, 64)
+	}
+
+	switch {
+	case d < 10*time.Millisecond:
+		return tenths(time.Millisecond) + " ms"
+	case d < time.Second:
+		return fmt.Sprintf("%d ms", d.Milliseconds())
+	case d < 10*time.Second:
+		return tenths(time.Second) + " s"
+	}
+	n, _, symbol := LargestUnit(d)
+	return fmt.Sprintf("%d %s", n, symbol)
 }
 
 // Rounded returns a duration in its largest unit, rounded to the nearest whole number. For example, a

@@ -37,3 +37,16 @@ func TestPhraseFormatsCountsDurationsAndCommands(t *testing.T) {
 		}
 	}
 }
+
+func TestShortKeepsTenthsOnlyOfSmallNumbers(t *testing.T) {
+	t.Parallel()
+	for d, want := range map[time.Duration]string{
+		0: "0 ms", 440 * time.Microsecond: "0.4 ms", 3 * time.Millisecond: "3 ms", 340500 * time.Microsecond: "340 ms",
+		1234 * time.Millisecond: "1.2 s", 9990 * time.Millisecond: "10 s", 119 * time.Second: "119 s",
+		12 * time.Minute: "12 min", 72 * time.Hour: "3 d",
+	} {
+		if got := phrase.Short(d); got != want {
+			t.Errorf("Short(%s) = %q, want %q", d, got, want)
+		}
+	}
+}

@@ -154,10 +154,10 @@ func earlierSession(v *state.View, wanted *iapmeshv1.AdminSession) (*iapmeshv1.A
 func loginRecord(
 	s *iapmeshv1.AdminSession, role keyring.AdminRole, req *iapmeshv1.BeginAdminSessionRequest,
 ) audit.Record {
-	detail := map[string]string{"role": string(role), "expires": s.ExpiresAt.AsTime().Format(time.RFC3339)}
+	detail := map[string]string{"role": string(role), "expires": phrase.Time(s.ExpiresAt.AsTime())}
 	maps.Copy(detail, adminsession.IdentityOf(s).SignInDetail())
 	if s.MfaAt != nil {
-		detail["mfa_at"] = s.MfaAt.AsTime().Format(time.RFC3339)
+		detail["mfa_at"] = phrase.Time(s.MfaAt.AsTime())
 	}
 	if len(s.Zones) > 0 {
 		detail["zones"] = phrase.Some(s.Zones, zonesRecorded)

@@ -11,6 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/control/txn/receipt"
@@ -109,7 +110,7 @@ func (s *Service) revoke(
 	detail := map[string]string{"value": req.Value, "reason": req.Reason, "block": txn.YesNo(req.Block)}
 	if signed != nil {
 		// Record when the denial took effect on the nodes that could not reach a leader.
-		detail["signed_at"] = signed.At.UTC().Format(time.RFC3339)
+		detail["signed_at"] = phrase.Time(signed.At)
 	}
 
 	recordAs := func(a action.Action) auditInfo { return auditInfo{action: a, by: by, detail: detail} }
@@ -196,7 +197,7 @@ func (s *Service) writeRevocation(
 				return err
 			}
 			if !lifted.IsZero() && !signed.At.After(lifted.Add(keyring.Skew)) {
-				return fault.New(fault.Conflict, "denial signed at %s: %w", signed.At.UTC().Format(time.RFC3339),
+				return fault.New(fault.Conflict, "denial signed at %s: %w", phrase.Time(signed.At),
 					keyring.ErrLifted)
 			}
 			// The signer's clock is ahead. Use its time, or the denial would look newer than this revocation.

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/diag"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -59,7 +60,7 @@ func (t *Tracker) recoveredOwnerWarnings(v *state.View) (out []*iapmeshv1.Warnin
 			Command: "iapmesh query audit --kind admin --since 72h", Objects: diag.Admin.Refs(a.Name),
 			Text: fmt.Sprintf("owner %s was created with the keys of control node %s (iapmesh recover admin, "+
 				"or --new-owner). If no one on your team did this, revoke both. This warning clears at %s", a.Name,
-				node, until.UTC().Format(time.RFC3339)),
+				node, phrase.Time(until)),
 		})
 	}
 	return out

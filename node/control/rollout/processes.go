@@ -8,6 +8,7 @@ import (
 	"golang.org/x/time/rate"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 )
@@ -49,7 +50,7 @@ type SecondProcessError struct {
 
 func (e *SecondProcessError) Error() string {
 	return "another process is running as this node, at " + e.Address + " since " +
-		e.Since.UTC().Format(time.RFC3339) + ": the data directory or the virtual machine was copied. Stop one " +
+		phrase.Time(e.Since) + ": the data directory or the virtual machine was copied. Stop one " +
 		"of the two processes; each additional machine must join with its own key"
 }
 

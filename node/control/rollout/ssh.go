@@ -7,6 +7,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/health"
 	"github.com/iapmesh/iapmesh/internal/diag"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/state"
 	"github.com/iapmesh/iapmesh/node/state/sshca"
@@ -35,7 +36,7 @@ func (t *Tracker) sshWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 			Kind: iapmeshv1.WarningKind_WARNING_KIND_SSH_CA, Subject: k.Region, Since: state.Stamp(k.AnnouncedAt),
 			Command: "iapmesh ssh-ca " + routes[0], Objects: diag.Route.Refs(routes...),
 			Text: fmt.Sprintf("the SSH servers behind %s need a file with the new CA %s for %s, which %s %s",
-				health.Some(routes), k.KID, k.Region, when, until.UTC().Format(time.RFC3339)),
+				health.Some(routes), k.KID, k.Region, when, phrase.Time(until)),
 		})
 	}
 	return out

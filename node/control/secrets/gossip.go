@@ -11,6 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit/action"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/control/rollout"
@@ -126,7 +127,7 @@ func (s *Service) RotateGossipKey(ctx context.Context, by string, force bool) (r
 		}
 		if ring.Phase != keyring.RingStable {
 			return fault.New(fault.Conflict, "a gossip key rotation has been in progress since %s: phase %s",
-				ring.BegunAt.UTC().Format(time.RFC3339), ring.Phase)
+				phrase.Time(ring.BegunAt), ring.Phase)
 		}
 
 		key, err := s.gossipGroupKey(t)

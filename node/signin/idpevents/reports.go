@@ -16,6 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fallback"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/retrylog"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/internal/token/jwks"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/signin/idpclient"
@@ -332,7 +333,7 @@ func (p *sender) loggedOut(t *report, now time.Time) (signins.Who, error) {
 	_, ends := t.claims["exp"]
 	switch _, nonce := t.claims["nonce"]; {
 	case !ends && now.Sub(t.issued) > logoutLife:
-		return none, fault.New(fault.Unauthenticated, "the token is from %s", t.issued.UTC().Format(time.RFC3339))
+		return none, fault.New(fault.Unauthenticated, "the token is from %s", phrase.Time(t.issued))
 	case !ours:
 		return none, fault.New(fault.Unauthenticated, "issuer %.200q, want %.200q", t.claims.Text("iss"), p.Issuer)
 	case !slices.Contains(t.audience, p.OIDC.ClientID):

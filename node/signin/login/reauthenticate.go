@@ -8,6 +8,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/page"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/signin/idpclient"
 	"github.com/iapmesh/iapmesh/node/signin/login/internal/web"
@@ -53,7 +54,7 @@ func checkAuthTime(view *state.View, a attempt, found idpclient.Proof, now time.
 			"ACCOUNT\" and then \"iapmesh delete revocation ACCOUNT\"", ErrReauthenticate, a.Provider, errNoAuthTime)
 	case found.AuthTime.Before(revoked), found.AuthTime.After(now.Add(keyring.Skew)):
 		return fault.New(fault.Denied, "%w: revoked at %s; provider %s names an authentication at %s",
-			ErrReauthenticate, r.At.UTC().Format(time.RFC3339), a.Provider, found.AuthTime.UTC().Format(time.RFC3339))
+			ErrReauthenticate, phrase.Time(r.At), a.Provider, phrase.Time(found.AuthTime))
 	}
 	return nil
 }

@@ -10,6 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/page"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/signin/idpclient"
 	"github.com/iapmesh/iapmesh/node/signin/login/internal/web"
@@ -127,7 +128,7 @@ func checkStepUp(a attempt, found idpclient.Proof, who identity.Identity, now ti
 	case want.Fresh && (at.Before(time.Unix(a.Began, 0).Add(-keyring.Skew)) || at.After(now.Add(keyring.Skew))):
 		return &shortfall{"did not confirm that you have just signed in. Sign out there, then try again.",
 			fault.New(fault.Denied, "step-up: asked for a new authentication; its auth_time is %s",
-				at.UTC().Format(time.RFC3339))}
+				phrase.Time(at))}
 	case want.MFA && !who.HasMFA() && len(who.ACR) > 0:
 		return noFactor(fault.New(fault.Denied, "its amr is %.200q, and its acr %.200q is not in mfa_acr",
 			who.AMR, who.ACR))

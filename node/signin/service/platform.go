@@ -17,6 +17,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/internal/token/claimrule"
 	"github.com/iapmesh/iapmesh/internal/token/jwks"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -287,7 +288,7 @@ func (p *proof) isFor(host string, now time.Time) error {
 	for _, t := range []*jwt.NumericDate{c.IssuedAt, c.NotBefore} {
 		if now.Add(keyring.Skew).Before(t.Time()) {
 			return refuse("the token is not valid before %s, but it is %s here: check the clocks",
-				t.Time().UTC().Format(time.RFC3339), now.UTC().Format(time.RFC3339))
+				phrase.Time(t.Time()), phrase.Time(now))
 		}
 	}
 

@@ -27,6 +27,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit/auditfacts"
 	"github.com/iapmesh/iapmesh/internal/fallback"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/signin/session"
@@ -162,15 +163,15 @@ func checkValid(view *state.View, s *session.Session, now time.Time) error {
 	switch r := view.Keyring.RevokedService(s.Identity.Subject, s.IssuedAt); {
 	case r != nil && r.Block:
 		return refuse("%s was blocked at %s: ask an administrator", s.Identity.Subject,
-			r.At.UTC().Format(time.RFC3339))
+			phrase.Time(r.At))
 	case r != nil && p != nil && p.undated():
 		return refuse("%s was revoked at %s, and the token has no iat: get one with iat, or one that "+
-			"expires more than a day later", s.Identity.Subject, r.At.UTC().Format(time.RFC3339))
+			"expires more than a day later", s.Identity.Subject, phrase.Time(r.At))
 	case r != nil:
 		return refuse("%s was revoked at %s: get a token that is issued a minute later", s.Identity.Subject,
-			r.At.UTC().Format(time.RFC3339))
+			phrase.Time(r.At))
 	case !now.Before(s.Expires.Add(keyring.Skew)):
-		return refuse("the token expired at %s", s.Expires.UTC().Format(time.RFC3339))
+		return refuse("the token expired at %s", phrase.Time(s.Expires))
 	}
 	return nil
 }

@@ -10,6 +10,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/policy"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -37,7 +38,7 @@ func (s *SignIns) recordGroups(in *iapmeshv1.SignIn) {
 	}
 	maps.Copy(r.Detail, who.SignInDetail())
 	if !who.AuthTime.IsZero() {
-		r.Detail["auth_time"] = who.AuthTime.UTC().Format(time.RFC3339)
+		r.Detail["auth_time"] = phrase.Time(who.AuthTime)
 	}
 	if who.GroupsUnknown {
 		r.Detail["groups"] = groupsUnknown

@@ -2,13 +2,13 @@ package admincmd
 
 import (
 	"context"
-	"time"
 
 	"github.com/spf13/cobra"
 
 	"github.com/iapmesh/iapmesh/cluster/profile"
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -92,7 +92,7 @@ func saveProfile(
 	}
 
 	path, err = p.Save(ref)
-	return path, credential.Leaf.NotAfter.UTC().Format(time.RFC3339), err
+	return path, phrase.Time(credential.Leaf.NotAfter), err
 }
 
 func newAdminIssueCommand(c *cli.Context) *cobra.Command {

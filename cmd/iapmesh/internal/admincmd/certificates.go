@@ -76,7 +76,7 @@ func certificateExpiry(c *iapmeshv1.Certificate) string {
 	if c.ExpiresAt == nil {
 		return ""
 	}
-	return cli.ClockText(c.ExpiresAt.AsTime())
+	return phrase.Time(c.ExpiresAt.AsTime())
 }
 
 func certificateState(state iapmeshv1.CertificateState) cli.Cell {

@@ -105,7 +105,7 @@ func keyTable(t *cli.Table, resp *iapmeshv1.GetKeyResponse) {
 	case cli.AwaitsApproval(k):
 		approval = cli.Cell{Text: "awaited, by another administrator than " + k.CreatedBy, Style: cli.Yellow}
 		if k.Predecessor != "" {
-			grace = k.Predecessor + " retires " + cli.SpanText(k.ApprovalGrace.AsDuration()) + " after the approval"
+			grace = k.Predecessor + " retires " + phrase.Short(k.ApprovalGrace.AsDuration()) + " after the approval"
 		}
 	case k.ApprovedAt != nil:
 		approval.Text = cli.StampText(k.ApprovedAt, now) + " by " + k.ApprovedBy

@@ -11,6 +11,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -63,8 +64,8 @@ func scheduleText(k *iapmeshv1.ProvisioningKey) string {
 	if k.RotateEvery == nil {
 		return ""
 	}
-	text := fmt.Sprintf("every %s by %s, grace %s", cli.SpanText(k.RotateEvery.AsDuration()), k.Rotator,
-		cli.SpanText(k.RotateGrace.AsDuration()))
+	text := fmt.Sprintf("every %s by %s, grace %s", phrase.Short(k.RotateEvery.AsDuration()), k.Rotator,
+		phrase.Short(k.RotateGrace.AsDuration()))
 	if k.RotateRequested {
 		text += "; rotation requested"
 	}

@@ -5,11 +5,11 @@ import (
 	"io"
 	"slices"
 	"strings"
-	"time"
 
 	"github.com/spf13/cobra"
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -67,7 +67,7 @@ compromised, revoke the node instead: that replaces every CA it holds, including
 					for _, k := range resp.Keys {
 						when := "now"
 						if k.ActiveAt == nil {
-							when = "from " + k.AnnouncedAt.AsTime().Add(keyring.SSHOverlap).Format(time.RFC3339)
+							when = "from " + phrase.Time(k.AnnouncedAt.AsTime().Add(keyring.SSHOverlap))
 						}
 						t.Line("SSH CA %s of %s signs %s", k.Kid, k.Region, when)
 					}

@@ -26,7 +26,7 @@ func linkLines(s *iapmeshv1.Status, wide bool) (lines []cli.Cell) {
 
 	for _, l := range s.Links.Links {
 		line := cli.Cell{Text: fmt.Sprintf("  from %s to %s: %s, measured %s ago", l.From, l.To, health.LinkText(l),
-			cli.SpanText(max(s.At.AsTime().Sub(l.MeasuredAt.AsTime()), time.Second)))}
+			phrase.Short(max(s.At.AsTime().Sub(l.MeasuredAt.AsTime()), time.Second)))}
 		if health.IsBroken(l) {
 			line = cli.Cell{Text: line.Text + ": " + l.Cause, Style: cli.Yellow}
 		}
@@ -63,7 +63,7 @@ func linkSummary(all *iapmeshv1.Links) (line cli.Cell) {
 
 	var parts []string
 	if len(roundTrips) > 0 {
-		span := []string{health.RoundTripText(slices.Min(roundTrips)), health.RoundTripText(slices.Max(roundTrips))}
+		span := []string{phrase.Short(slices.Min(roundTrips)), phrase.Short(slices.Max(roundTrips))}
 		parts = append(parts, fmt.Sprintf("%d working (round trip %s)", len(roundTrips),
 			strings.Join(slices.Compact(span), " to ")))
 	}

@@ -3,6 +3,8 @@ package admincmd
 import (
 	"fmt"
 
+	"github.com/charmbracelet/x/ansi"
+
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/text/escape"
 )
@@ -30,11 +32,11 @@ func (b *branch) add(s cli.Style, format string, args ...any) *branch {
 func (b *branch) draw(t *cli.Table) { b.drawLines(t, "", "", b.noTruncate) }
 
 func (b *branch) drawLines(t *cli.Table, first, below string, whole bool) {
-	text := []rune(escape.Line(b.text))
-	if left := treeWidth - len([]rune(first)); !whole && len(text) > left {
-		text = append(text[:max(0, left-1)], '…')
+	text := escape.Line(b.text)
+	if !whole {
+		text = ansi.Truncate(text, max(1, treeWidth-ansi.StringWidth(first)), "…")
 	}
-	t.Line("%s", t.Paint(cli.Dim, first)+t.Paint(b.style, string(text)))
+	t.Line("%s", t.Paint(cli.Dim, first)+t.Paint(b.style, text))
 	for i, child := range b.children {
 		if i < len(b.children)-1 {
 			child.drawLines(t, below+"├─ ", below+"│  ", whole)

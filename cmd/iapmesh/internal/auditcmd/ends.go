@@ -2,7 +2,6 @@ package auditcmd
 
 import (
 	"slices"
-	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/verify"
@@ -65,7 +64,7 @@ func missingEndLines(t *cli.Table, ends []verify.MissingEnd) {
 			later = ", and any records after that report"
 		}
 		t.Styled(cli.Yellow, "missing end of %s: %s, between %s and %s at %s%s", end.Name, records,
-			end.Since.UTC().Format(time.RFC3339), until, end.Until.UTC().Format(time.RFC3339), later)
+			phrase.Time(end.Since), until, phrase.Time(end.Until), later)
 	}
 
 	if more := len(ends) - cli.MaxListed; more > 0 {

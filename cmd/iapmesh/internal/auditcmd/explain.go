@@ -5,13 +5,15 @@ import (
 	"fmt"
 	"slices"
 	"strings"
-	"time"
+
+	"github.com/charmbracelet/x/ansi"
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/auditfacts"
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/text/escape"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/internal/text/shell"
 	"github.com/iapmesh/iapmesh/node/access"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -64,7 +66,8 @@ func (p *recordPrinter) paragraph(style cli.Style, text string) string {
 	}
 
 	var out strings.Builder
-	for _, line := range wrap(escape.Line(text), tableWidth) {
+	lines := strings.Join(cli.Wrap(escape.Line(text), tableWidth), "\n")
+	for line := range strings.SplitSeq(ansi.Hardwrap(lines, tableWidth, true), "\n") {
 		out.WriteString(p.paint(style, line) + "\n")
 	}
 	return out.String()
@@ -80,7 +83,7 @@ func userFacts(records []audit.Record) string {
 		}
 		provider, _, _ := strings.Cut(who.Subject, "/")
 		return fmt.Sprintf("They signed in with %s at %s. Their groups, as reported by %s at %s: %s.", provider,
-			who.SignedInAt.UTC().Format(time.RFC3339), provider, who.CheckedAt.UTC().Format(time.RFC3339),
+			phrase.Time(who.SignedInAt), provider, phrase.Time(who.CheckedAt),
 			access.GroupsText(who.Groups))
 	}
 	return ""

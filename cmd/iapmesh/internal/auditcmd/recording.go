@@ -17,6 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit/transcript"
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -128,7 +129,7 @@ func (w *screenWriter) line(l replay.Line) {
 
 func (w *screenWriter) Add(p *transcript.Piece) error {
 	if w.renderer.Begin().IsZero() && w.c.Output == "table" {
-		w.text.Add(replay.Line{Kind: replay.Note, Text: "began " + p.Record.Time.UTC().Format(time.RFC3339)})
+		w.text.Add(replay.Line{Kind: replay.Note, Text: "began " + phrase.Time(p.Record.Time)})
 	}
 	w.renderer.Add(p)
 	return cmp.Or(w.err, w.text.Err())

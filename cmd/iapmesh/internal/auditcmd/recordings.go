@@ -9,6 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit/replay"
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/node/access/recordings"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -85,7 +86,7 @@ func listRecordings(ctx context.Context, c *cli.Context, f recordings.Filter) er
 			if r.DurationMS > 0 {
 				length = replay.Clock(time.Duration(r.DurationMS) * time.Millisecond)
 			}
-			t.Row(r.RequestID, r.Time.UTC().Format(time.RFC3339), r.User, r.Route, r.Server, r.Account, r.Kind, length)
+			t.Row(r.RequestID, phrase.Time(r.Time), r.User, r.Route, r.Server, r.Account, r.Kind, length)
 		}
 	}); err != nil {
 		return err

@@ -8,6 +8,8 @@ import (
 	"sync"
 	"time"
 
+	"github.com/charmbracelet/x/ansi"
+
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/auditsummary"
 	"github.com/iapmesh/iapmesh/audit/transcript"
@@ -161,7 +163,7 @@ func (t *requestTable) fittedWidths() []int {
 	needed := make([]int, len(row{}))
 	measure := func(r row) {
 		for i, c := range r {
-			needed[i] = max(needed[i], textWidth(cellText(c)))
+			needed[i] = max(needed[i], ansi.StringWidth(cellText(c)))
 		}
 	}
 	measure(header())
@@ -212,12 +214,12 @@ func (t *requestTable) print(n int, widths []int) {
 func (t *requestTable) format(out *strings.Builder, r row) {
 	for i, c := range r {
 		whole := cellText(c)
-		text := truncate(whole, t.widths[i])
+		text := ansi.Truncate(whole, t.widths[i], "…")
 		t.truncated = t.truncated || text != whole
 
 		out.WriteString(t.paint(c.Style, text))
 		if i < len(r)-1 {
-			out.WriteString(strings.Repeat(" ", t.widths[i]-textWidth(text)+columnGap))
+			out.WriteString(strings.Repeat(" ", t.widths[i]-ansi.StringWidth(text)+columnGap))
 		}
 	}
 	out.WriteByte('\n')

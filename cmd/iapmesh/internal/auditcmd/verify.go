@@ -265,7 +265,7 @@ func verifiedTable(t *cli.Table, status *iapmeshv1.Status, result *verify.Proof)
 	endLines(t, result.OpenEnds)
 	if earlier > 0 {
 		t.Styled(cli.Yellow, "not read again: %s that earlier checks have covered. A change to them since %s may be "+
-			"unnoticed", phrase.Count(earlier, "older record"), cli.ClockText(result.ReadAt))
+			"unnoticed", phrase.Count(earlier, "older record"), phrase.Time(result.ReadAt))
 	}
 
 	for _, a := range result.Aggregators {

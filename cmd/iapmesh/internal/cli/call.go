@@ -16,6 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/cmd/internal/userclient"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/rpc"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -216,7 +217,7 @@ func (w *WaitNotice) run() {
 			last = ": " + w.last.Error()
 		}
 		w.mu.Unlock()
-		w.c.Note("waiting for %s (%s)%s", w.what, SpanText(time.Since(began)), last)
+		w.c.Note("waiting for %s (%s)%s", w.what, phrase.Short(time.Since(began)), last)
 	}
 }
 

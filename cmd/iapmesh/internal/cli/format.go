@@ -111,22 +111,10 @@ func StampText(s *timestamppb.Timestamp, now time.Time) string {
 		return "-"
 	}
 	if d := now.Sub(s.AsTime()); d >= 0 {
-		return SpanText(d) + " ago"
+		return phrase.Short(d) + " ago"
 	}
-	return "in " + SpanText(s.AsTime().Sub(now))
+	return "in " + phrase.Short(s.AsTime().Sub(now))
 }
-
-// SpanText formats a duration in its largest unit.
-func SpanText(d time.Duration) string {
-	if d < time.Second {
-		return fmt.Sprintf("%d ms", d.Milliseconds())
-	}
-	n, _, symbol := phrase.LargestUnit(d)
-	return fmt.Sprintf("%d %s", n, symbol)
-}
-
-// ClockText formats a time in UTC, to the second.
-func ClockText(t time.Time) string { return t.UTC().Format("2006-01-02T15:04:05Z") }
 
 // MaxListed is the maximum number of nodes with the same problem that each get their own line. Beyond that
 // they share one line, because with autoscaling the list grows every day. -o json lists them all.

@@ -8,8 +8,8 @@ import (
 	"io"
 	"slices"
 	"strings"
-	"unicode/utf8"
 
+	"github.com/charmbracelet/x/ansi"
 	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
 
@@ -234,7 +234,7 @@ func (t *Table) Flush(w io.Writer) error {
 			for i, c := range row {
 				out.WriteString(t.Paint(c.Style, c.Text))
 				if i < len(row)-1 {
-					out.WriteString(strings.Repeat(" ", widths[i]-utf8.RuneCountInString(c.Text)+columnGap))
+					out.WriteString(strings.Repeat(" ", widths[i]-ansi.StringWidth(c.Text)+columnGap))
 				}
 			}
 			out.WriteByte('\n')

@@ -3,7 +3,8 @@ package cli
 import (
 	"slices"
 	"strings"
-	"unicode/utf8"
+
+	"github.com/charmbracelet/x/ansi"
 )
 
 const (
@@ -19,7 +20,7 @@ func columnWidths(rows [][]Cell) (widths []int) {
 	for _, row := range rows {
 		widths = append(widths, make([]int, max(0, len(row)-len(widths)))...)
 		for i, c := range row {
-			widths[i] = max(widths[i], utf8.RuneCountInString(c.Text))
+			widths[i] = max(widths[i], ansi.StringWidth(c.Text))
 		}
 	}
 	return widths
@@ -35,7 +36,7 @@ func wrapRows(rows [][]Cell) (out [][]Cell) {
 			if !c.Wrap {
 				continue
 			}
-			for n, line := range wrapText(c.Text, limit) {
+			for n, line := range Wrap(c.Text, limit) {
 				if first+n == len(out) {
 					out = append(out, nil)
 				}
@@ -74,11 +75,12 @@ func wrapWidth(rows [][]Cell) int {
 	return minWrappedText
 }
 
-// wrapText breaks text at spaces into lines of at most width characters. A longer word stays whole.
-func wrapText(text string, width int) (lines []string) {
+// Wrap breaks text at spaces into lines of at most width columns. Unlike ansi.Wordwrap, it never
+// splits a word, which may be a flag or a URL.
+func Wrap(text string, width int) (lines []string) {
 	for word := range strings.SplitSeq(text, " ") {
 		last := len(lines) - 1
-		if last >= 0 && utf8.RuneCountInString(lines[last]+" "+word) <= width {
+		if last >= 0 && ansi.StringWidth(lines[last]+" "+word) <= width {
 			lines[last] += " " + word
 		} else {
 			lines = append(lines, word)

@@ -63,7 +63,7 @@ enough. To evaluate a hypothetical request, use "iapmesh access" or "iapmesh exp
 
 func explanationRows(t *cli.Table, e *access.Explanation) {
 	t.Styled(cli.Bold, "%s", e.Headline)
-	t.Line("%s at %s", e.Request, e.Record.Time.UTC().Format(time.RFC3339))
+	t.Line("%s at %s", e.Request, phrase.Time(e.Record.Time))
 	t.Line("")
 	t.Styled(map[access.Result]cli.Style{access.Different: cli.Red, access.Unknown: cli.Yellow}[e.Again.Result], "%s",
 		e.Again.Text)
@@ -220,7 +220,7 @@ func affectedRows(t *cli.Table, e access.Effect) {
 		}
 		if u.Requests > 0 {
 			u.Name += fmt.Sprintf(" (%s, the last at %s)", phrase.Count(u.Requests, "recorded request"),
-				u.Last.UTC().Format(time.RFC3339))
+				phrase.Time(u.Last))
 		}
 		t.Row("  who", u.Name)
 	}

@@ -170,7 +170,7 @@ func historyRows(t *cli.Table, list *iapmeshv1.ListConfigChangesResponse) {
 		if !t.Wide {
 			reason, listed = phrase.Clip(reason, reasonShown), resourcesShown
 		}
-		t.Row(cli.RevisionText(change.Revision), cli.ClockText(change.At.AsTime()), confighistory.Author(change),
+		t.Row(cli.RevisionText(change.Revision), phrase.Time(change.At.AsTime()), confighistory.Author(change),
 			confighistory.Summary(change, listed), reason)
 	}
 
@@ -205,7 +205,7 @@ func showChange(ctx context.Context, c *cli.Context, revisionText string) error 
 	}
 
 	t := c.StdoutTable()
-	t.Fields("revision", cli.RevisionText(change.Revision), "time", cli.ClockText(change.At.AsTime()),
+	t.Fields("revision", cli.RevisionText(change.Revision), "time", phrase.Time(change.At.AsTime()),
 		"by", confighistory.Author(change), "reason", change.Reason)
 	if change.Baseline {
 		t.Line("The history ends here, so the diff shows the whole configuration after this change.")

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"os"
-	"time"
 
 	"github.com/spf13/cobra"
 	"golang.org/x/term"
@@ -12,6 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/profile"
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/node"
 	"github.com/iapmesh/iapmesh/node/bootstrap"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -149,6 +149,6 @@ func mayHaveRecovered(err error) bool {
 
 func recoveredLines(t *cli.Table, admin *iapmeshv1.Admin, where string) {
 	t.Line("administrator %s (%s): profile %s, valid until %s, role owner", admin.Name, admin.Id, where,
-		admin.ExpiresAt.AsTime().UTC().Format(time.RFC3339))
+		phrase.Time(admin.ExpiresAt.AsTime()))
 	t.Line("Next: find the lost profile in \"iapmesh get admins\", and revoke it with \"iapmesh revoke admin\".")
 }

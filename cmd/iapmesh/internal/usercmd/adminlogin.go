@@ -143,7 +143,7 @@ func (l adminLogin) run(ctx context.Context, c *cli.Context) error {
 		Role: grant.Role, Zones: zones, ExpiresAt: grant.ExpiresAt}
 	return c.Print(result, func(t *cli.Table) {
 		t.Line("signed in to %s as %s: role %s, valid until %s, profile %s", p.TrustDomain, p.Name, grant.Role,
-			cli.ClockText(grant.ExpiresAt), path)
+			phrase.Time(grant.ExpiresAt), path)
 		if len(zones) > 0 {
 			t.Line("You can edit the routes of the %s %s.", phrase.Noun(len(zones), "zone"), strings.Join(zones, ", "))
 		}

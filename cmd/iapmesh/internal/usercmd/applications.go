@@ -5,8 +5,8 @@ import (
 	"os"
 	"slices"
 	"strings"
-	"unicode/utf8"
 
+	"github.com/charmbracelet/x/ansi"
 	"github.com/spf13/cobra"
 	"golang.org/x/term"
 
@@ -186,9 +186,9 @@ func (t applicationsTable) group(g loginapi.Group, byStepUp map[string][]applica
 func (t applicationsTable) rows(rows []applicationRow) {
 	name, account, command := len("NAME"), len("ACCOUNT"), 0
 	for _, r := range rows {
-		name = max(name, utf8.RuneCountInString(r.Name))
-		account = max(account, utf8.RuneCountInString(r.account))
-		command = max(command, utf8.RuneCountInString(r.command))
+		name = max(name, ansi.StringWidth(r.Name))
+		account = max(account, ansi.StringWidth(r.account))
+		command = max(command, ansi.StringWidth(r.command))
 	}
 	indent := name + account + 4
 
@@ -226,14 +226,13 @@ func (t applicationsTable) text(prefix, text string) {
 }
 
 // wrap breaks text between words, so that it fits the terminal after an indent.
-func (t applicationsTable) wrap(text string, indent int) (lines []string) {
-	for word := range strings.FieldsSeq(text) {
-		last := len(lines) - 1
-		if last < 0 || t.width > 0 && indent+utf8.RuneCountInString(lines[last]+" "+word) > t.width {
-			lines = append(lines, word)
-		} else {
-			lines[last] += " " + word
-		}
+func (t applicationsTable) wrap(text string, indent int) []string {
+	text = strings.Join(strings.Fields(text), " ")
+	switch {
+	case text == "":
+		return nil
+	case t.width <= 0:
+		return []string{text}
 	}
-	return lines
+	return cli.Wrap(text, t.width-indent)
 }

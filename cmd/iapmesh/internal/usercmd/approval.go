@@ -46,7 +46,7 @@ func waitingTable(t *cli.Table, list loginapi.WaitingRequests) {
 	t.Head("ID", "USER", "GROUP", "DURATION", "ASKED", "APPROVED BY", "REASON", "+ACCOUNT")
 	for _, r := range list.Requests {
 		t.Row(r.ID[:min(len(r.ID), audit.ShortID)], r.Requester, r.Group, durationToGrant(r.AccessRequest),
-			cli.SpanText(time.Since(r.AskedAt))+" ago", r.FirstApprover, r.Reason, r.Account)
+			phrase.Short(time.Since(r.AskedAt))+" ago", r.FirstApprover, r.Reason, r.Account)
 	}
 	if list.Omitted > 0 {
 		t.Line("and %s: see the portal for the full list", phrase.Count(list.Omitted, "older request"))

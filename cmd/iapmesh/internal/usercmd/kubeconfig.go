@@ -16,6 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/kubeconfig"
 	"github.com/iapmesh/iapmesh/cmd/internal/userclient"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/internal/text/shell"
 )
 
@@ -197,6 +198,6 @@ func userExecCredential(ctx context.Context, c *cli.Context, host string) error 
 // the token expires.
 func printExecCredential(c *cli.Context, token string, expires time.Time) error {
 	_, err := fmt.Fprintf(c.Stdout, `{"apiVersion": %q, "kind": "ExecCredential", "status": {"token": %s, `+
-		`"expirationTimestamp": %q}}`+"\n", execCredentialVersion, asJSON(token), expires.UTC().Format(time.RFC3339))
+		`"expirationTimestamp": %q}}`+"\n", execCredentialVersion, asJSON(token), phrase.Time(expires))
 	return err
 }

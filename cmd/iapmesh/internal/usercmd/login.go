@@ -111,7 +111,7 @@ func signInUser(ctx context.Context, c *cli.Context, application string, noBrows
 	fmt.Fprintf(c.Stdout, "signed in at %s; the credential is in %s\n", in.Host, in.StoredIn)
 	if !in.Expires.IsZero() {
 		fmt.Fprintf(c.Stdout, "the login expires in %s, at %s\n", phrase.About(max(0, time.Until(in.Expires))),
-			cli.ClockText(in.Expires))
+			phrase.Time(in.Expires))
 	}
 	fmt.Fprintln(c.Stdout, "to see what you can access, run: iapmesh get applications")
 	return nil

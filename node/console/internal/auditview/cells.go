@@ -208,12 +208,7 @@ func answerCell(e *Entry) ui.Cell {
 }
 
 // took formats a request's duration, which can be hours for a stream or a connection.
-func took(ms float64) string {
-	if ms < 10_000 {
-		return fmt.Sprintf("%.0f ms", max(ms, 1))
-	}
-	return ui.Duration(time.Duration(ms * float64(time.Millisecond)))
-}
+func took(ms float64) string { return phrase.Short(time.Duration(ms * float64(time.Millisecond))) }
 
 // maxCommand is the maximum number of bytes of a command or statement shown in a row.
 const maxCommand = 2000

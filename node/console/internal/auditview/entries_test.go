@@ -112,7 +112,7 @@ func TestSQLStatementAndResultShareOneRow(t *testing.T) {
 		"Requested subsystem sftp | On orders | ",
 		"id | Command on orders | ",
 		"forged | Result of statement 1 on orders | Error 42501",
-		"DROP TABLE t | Statement 1 on orders | 2 rows in 3 ms",
+		"DROP TABLE t | Statement 1 on orders | 2 rows in 3.2 ms",
 	}
 	if !slices.Equal(got, want) {
 		t.Errorf("rows = %q, want %q", got, want)

@@ -6,11 +6,9 @@ import (
 	"slices"
 	"strconv"
 	"strings"
-	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/auditsummary"
-	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/internal/wire/scheme"
 	"github.com/iapmesh/iapmesh/node/access"
 	"github.com/iapmesh/iapmesh/node/console/internal/ui"
@@ -106,7 +104,7 @@ func ownPageWords(r *audit.Record) string {
 // usage returns a connection's duration and activity counts, or nil if its end has not been recorded.
 func (e *Entry) usage() (parts []string) {
 	if ms := cmp.Or(e.end, e.farEnd, e.Record).DurationMS; ms != 0 {
-		parts = append(parts, lasted(ms))
+		parts = append(parts, took(ms))
 	}
 	if end := cmp.Or(e.farEnd, e.end); end != nil {
 		for _, noun := range []string{"shell", "command", "statement"} {
@@ -116,15 +114,6 @@ func (e *Entry) usage() (parts []string) {
 		}
 	}
 	return parts
-}
-
-// lasted formats a duration compactly, such as "49 s" or "12 min".
-func lasted(ms float64) string {
-	if ms < 1000 {
-		return took(ms)
-	}
-	n, _, symbol := phrase.LargestUnit(time.Duration(ms * float64(time.Millisecond)))
-	return ui.Number(n) + " " + symbol
 }
 
 // entryOfExplanation returns the entry that contains an explanation's deciding record.

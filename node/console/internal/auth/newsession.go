@@ -11,6 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/console/internal/session"
 	"github.com/iapmesh/iapmesh/node/console/internal/web"
@@ -155,7 +156,7 @@ func (h *Handler) setSession(r *web.Request, who identity.Identity, s *session.S
 	record := signInRecord(r, who, audit.Allow)
 	record.Actor.SessionID, record.Detail["role"] = s.ID, string(s.Role)
 	if s.MFATime != 0 {
-		record.Detail["mfa_at"] = time.Unix(s.MFATime, 0).UTC().Format(time.RFC3339)
+		record.Detail["mfa_at"] = phrase.Time(time.Unix(s.MFATime, 0))
 	}
 	if err := r.AuditLog.Record(r.Context(), record); err != nil {
 		return fault.Wrap(fault.Unavailable, err)

@@ -14,6 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/cluster/fleet/traffic"
 	"github.com/iapmesh/iapmesh/cluster/health"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/console/internal/auditview"
 	"github.com/iapmesh/iapmesh/node/console/internal/ui"
@@ -158,12 +159,12 @@ func trafficPanels(
 
 	latency := base
 	latency.Title = "Latency"
-	latency.Format = func(n uint64) string { return latencyText(time.Duration(n)) }
+	latency.Format = func(n uint64) string { return phrase.Short(time.Duration(n)) }
 	latency.Values = values(func(c *traffic.Counts) uint64 { return uint64(c.Latency(0.95)) })
 	latency.Medians = values(func(c *traffic.Counts) uint64 { return uint64(c.Latency(0.5)) })
 	quantiles := "no data"
 	if median := s.Total.Latency(0.5); median > 0 {
-		quantiles = "p50 " + latencyText(median) + ", p95 " + latencyText(s.Total.Latency(0.95))
+		quantiles = "p50 " + phrase.Short(median) + ", p95 " + phrase.Short(s.Total.Latency(0.95))
 	}
 
 	failures := counted("Errors", ui.Bad, "&answer="+auditview.ShowErrors,
@@ -240,20 +241,9 @@ func errorRateCell(c *traffic.Counts) ui.Cell {
 
 func latencyCell(c *traffic.Counts, quantile float64) ui.Cell {
 	if latency := c.Latency(quantile); latency > 0 {
-		return ui.Cell{Text: latencyText(latency)}
+		return ui.Cell{Text: phrase.Short(latency)}
 	}
 	return ui.Cell{Text: "–"}
-}
-
-// latencyText formats a latency, such as "0.5 ms", "340 ms" or "1.2 s".
-func latencyText(d time.Duration) string {
-	switch {
-	case d < 10*time.Millisecond:
-		return fmt.Sprintf("%.2g ms", 1000*d.Seconds())
-	case d < time.Second:
-		return fmt.Sprintf("%.0f ms", 1000*d.Seconds())
-	}
-	return fmt.Sprintf("%.2g s", d.Seconds())
 }
 
 // Ranking holds the overview's lists of routes. The tables are nil if no proxy has reported.

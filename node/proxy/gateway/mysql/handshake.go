@@ -12,6 +12,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/node/proxy/gateway/mysqlwire"
 	"github.com/iapmesh/iapmesh/node/resource"
 )
@@ -138,7 +139,7 @@ func (b *breaker) allow(address string, settings func() [sha256.Size]byte) error
 	}
 	if time.Now().Before(p.until) {
 		return fmt.Errorf("%w; so that the server does not block the proxy, the next attempt waits until %s, "+
-			"or for a change of the upstream", p.cause, p.until.UTC().Format(time.RFC3339))
+			"or for a change of the upstream", p.cause, phrase.Time(p.until))
 	}
 
 	if a.count >= maxAborted {

@@ -9,6 +9,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/node/proxy/healthcheck"
 )
@@ -332,7 +333,7 @@ func (m *Monitor) begin(e *entry, a attempt) (*Target, Hints, error) {
 // pausedResult returns the result to report while probes are paused.
 func (e *entry) pausedResult(now time.Time) error {
 	later := fmt.Sprintf("To avoid a lockout, the next login is delayed until %s",
-		e.pausedUntil(now).UTC().Format(time.RFC3339))
+		phrase.Time(e.pausedUntil(now)))
 	last, failed := errors.AsType[*Failure](e.health.Failure().Err)
 	if !failed {
 		return &Unproved{"logins to the server have failed recently. " + later,
