@@ -3,7 +3,6 @@ package node
 import (
 	"crypto/tls"
 	"fmt"
-	"net"
 	"net/url"
 	"strings"
 
@@ -13,6 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/keypair"
 	"github.com/iapmesh/iapmesh/internal/text/pemtext"
+	"github.com/iapmesh/iapmesh/internal/wire/localhost"
 )
 
 // Store configures where control nodes keep the replicated state. It must be the same on all control nodes of
@@ -61,7 +61,7 @@ func (s *Store) validate() []error {
 		if err != nil || u.Host == "" || u.Path != "" || u.User != nil || u.Scheme != "https" &&
 			u.Scheme != "http" {
 			bad(fmt.Sprintf("store.endpoints[%d]", i), " %.80q: expected https://HOST:PORT", e)
-		} else if u.Scheme == "http" && (!loopback(u.Hostname()) || s.TLS != StoreTLS{}) {
+		} else if u.Scheme == "http" && (!localhost.Is(u.Hostname()) || s.TLS != StoreTLS{}) {
 			bad(fmt.Sprintf("store.endpoints[%d]", i),
 				" %.80q: expected https://; http:// is only allowed for an etcd without TLS on this machine", e)
 		}
@@ -76,11 +76,6 @@ func (s *Store) validate() []error {
 			s.Prefix)
 	}
 	return errs
-}
-
-func loopback(host string) bool {
-	ip := net.ParseIP(host)
-	return host == "localhost" || ip != nil && ip.IsLoopback()
 }
 
 // EtcdConfig returns the etcd engine's configuration for one control node.

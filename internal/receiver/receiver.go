@@ -13,6 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/keypair"
 	"github.com/iapmesh/iapmesh/internal/text/pemtext"
+	"github.com/iapmesh/iapmesh/internal/wire/localhost"
 )
 
 // TLS configures how a receiver and the node authenticate each other. All files are PEM-encoded.
@@ -60,14 +61,12 @@ func ValidURL(field, text string) error {
 	switch u, err := url.Parse(text); {
 	case err != nil || u.Host == "" || u.User != nil: // The error omits the URL, which may contain a password.
 		return diag.FieldError(field, ": must have the form https://HOST/PATH")
-	case u.Scheme != "https" && (u.Scheme != "http" || !loopback(u.Hostname())):
+	case u.Scheme != "https" && (u.Scheme != "http" || !localhost.Is(u.Hostname())):
 		return diag.FieldError(field,
 			": must be https unless the receiver is on this machine, so that nothing is sent in clear text")
 	}
 	return nil
 }
-
-func loopback(host string) bool { return host == "localhost" || host == "127.0.0.1" || host == "::1" }
 
 // ValidToken checks the reference to a bearer token, and attributes any error to the given field path. An
 // empty reference is valid.

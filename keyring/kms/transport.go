@@ -10,6 +10,7 @@ import (
 	"net/netip"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/wire/localhost"
 )
 
 // maxResponse is the maximum size of a response body. It is far larger than any wrapped key, token or error.
@@ -79,7 +80,7 @@ func (b *boundedBody) Close() error {
 // onMachine reports whether host is the local machine or an address that only the local machine can reach: a
 // link-local address, or the IPv6 address of the AWS metadata service.
 func onMachine(host string) bool {
-	if host == "localhost" {
+	if localhost.Is(host) {
 		return true
 	}
 	ip, err := netip.ParseAddr(host)
@@ -87,7 +88,7 @@ func onMachine(host string) bool {
 		return false
 	}
 	ip = ip.Unmap()
-	return ip.IsLoopback() || ip.IsLinkLocalUnicast() || metadataV6().Contains(net.IP(ip.AsSlice()))
+	return ip.IsLinkLocalUnicast() || metadataV6().Contains(net.IP(ip.AsSlice()))
 }
 
 func metadataV6() *net.IPNet {

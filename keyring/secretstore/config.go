@@ -17,6 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/system"
 	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/internal/text/pemtext"
+	"github.com/iapmesh/iapmesh/internal/wire/localhost"
 )
 
 // Config specifies where a secret is stored. Exactly one field must be set.
@@ -91,7 +92,7 @@ func (c *Config) Validate(field string) error {
 		switch {
 		case err != nil || u.Host == "" || u.User != nil:
 			bad(name, ": must have the form https://HOST") // not quoted, because a URL can contain a password
-		case u.Scheme != "https" && (u.Scheme != "http" || !loopback(u.Hostname())):
+		case u.Scheme != "https" && (u.Scheme != "http" || !localhost.Is(u.Hostname())):
 			bad(name, " %.80q: must be https: the key must not be sent in clear text", value)
 		}
 	}
@@ -137,8 +138,6 @@ func (c *Config) Validate(field string) error {
 	}
 	return errors.Join(errs...)
 }
-
-func loopback(host string) bool { return host == "localhost" || host == "127.0.0.1" || host == "::1" }
 
 // plainPath reports whether a Vault API path keeps its meaning when it is used in a URL.
 func plainPath(p string) bool {

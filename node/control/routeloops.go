@@ -10,6 +10,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/diag/finding"
+	"github.com/iapmesh/iapmesh/internal/wire/localhost"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -106,7 +107,7 @@ func (f loopFinder) isMesh(host, port string) bool {
 	switch {
 	case f.addresses[net.JoinHostPort(host, port)]:
 		return true
-	case host == "localhost" || net.ParseIP(host).IsLoopback():
+	case localhost.Is(host):
 		return f.ports[port]
 	}
 

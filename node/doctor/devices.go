@@ -7,11 +7,11 @@ import (
 	"errors"
 	"net"
 	"net/url"
-	"strings"
 	"syscall"
 
 	"github.com/iapmesh/iapmesh/cluster/health"
 	"github.com/iapmesh/iapmesh/internal/diag"
+	"github.com/iapmesh/iapmesh/internal/wire/localhost"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -49,7 +49,7 @@ func (n *Node) checkDeviceURL(ctx context.Context, u *url.URL) *iapmeshv1.Check 
 	}
 
 	address := host
-	if strings.HasSuffix(host, ".localhost") { // browsers resolve .localhost without DNS
+	if localhost.IsName(host) { // browsers resolve .localhost without DNS
 		address = "127.0.0.1"
 	}
 

@@ -20,6 +20,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/diag/warn"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/wire/localhost"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/proxy"
 	"github.com/iapmesh/iapmesh/node/resource"
@@ -275,7 +276,7 @@ func (n *Node) resolve(ctx context.Context, name string) ([]string, error) {
 func (n *Node) lookUp(run context.Context, host string) (_ *iapmeshv1.Check, addresses []string) {
 	const area = health.AreaDNS
 	object, name := aboutHosts(diag.CheckDNS, host), exampleOf(host)
-	if name == "localhost" || strings.HasSuffix(name, ".localhost") {
+	if localhost.IsName(name) {
 		return area.OK(object, "browsers resolve it to localhost without DNS"), nil
 	}
 	ctx, cancel := context.WithTimeout(run, answerWait)

@@ -6,11 +6,11 @@ import (
 	"net"
 	"net/netip"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/iapmesh/iapmesh/cluster/health"
 	"github.com/iapmesh/iapmesh/internal/diag"
+	"github.com/iapmesh/iapmesh/internal/wire/localhost"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -116,10 +116,7 @@ func hostOf(address string) string {
 	return host
 }
 
-func isLoopback(host string) bool {
-	ip, _ := netip.ParseAddr(host)
-	return ip.IsLoopback() || host == "localhost" || strings.HasSuffix(host, ".localhost")
-}
+func isLoopback(host string) bool { return localhost.Is(host) || localhost.IsName(host) }
 
 func (n *Node) tryUserPort(ctx context.Context, v *state.View, self, o *keyring.Node) *iapmeshv1.Check {
 	const area, fromOutside = health.AreaNodes, "open an application in a browser on another machine"

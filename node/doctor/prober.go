@@ -13,12 +13,12 @@ import (
 	"net/netip"
 	"net/url"
 	"slices"
-	"strings"
 	"sync"
 	"syscall"
 
 	"github.com/iapmesh/iapmesh/cluster/health"
 	"github.com/iapmesh/iapmesh/internal/diag"
+	"github.com/iapmesh/iapmesh/internal/wire/localhost"
 	"github.com/iapmesh/iapmesh/node/proxy/assertion"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -70,7 +70,7 @@ func (w *prober) follow(ctx context.Context, host string, addresses []string) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 
-	if strings.HasSuffix(host, ".localhost") && w.visits["localhost"] == nil {
+	if localhost.IsName(host) && w.visits["localhost"] == nil {
 		v := &visit{local: true}
 		w.visits["localhost"] = v
 		w.running.Go(func() { w.visit(ctx, v, exampleOf(host), "127.0.0.1") })

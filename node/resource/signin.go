@@ -10,6 +10,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/diag/finding"
+	"github.com/iapmesh/iapmesh/internal/wire/localhost"
 )
 
 // ForSignIn reports whether host is reserved for sign-in, as the sign-in host or a return host. The receiver
@@ -39,7 +40,7 @@ func (c *Configuration) SignInFindings() finding.List {
 		for _, h := range r.Hosts {
 			h = strings.TrimPrefix(h, "*.")
 			// A TCP application has no scripts, and names under .localhost belong to a development mesh.
-			if len(r.IdentityProviders) == 0 || r.TCPPort() != "" || strings.HasSuffix("."+h, ".localhost") {
+			if len(r.IdentityProviders) == 0 || r.TCPPort() != "" || localhost.IsName(h) {
 				continue
 			}
 			if by, _ := c.Settings.ReturnHost(h); by == "" {

@@ -4,11 +4,11 @@ package joincommand
 
 import (
 	"net"
-	"net/netip"
 	"slices"
 	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/text/shell"
+	"github.com/iapmesh/iapmesh/internal/wire/localhost"
 )
 
 // Direct returns the command that joins through the control nodes at these addresses. It uses loopback
@@ -32,7 +32,5 @@ func IsLoopback(address string) bool {
 	if err != nil {
 		host = address
 	}
-
-	ip, _ := netip.ParseAddr(host)
-	return ip.IsLoopback() || host == "localhost" || strings.HasSuffix(host, ".localhost")
+	return localhost.Is(host) || localhost.IsName(host)
 }

@@ -11,11 +11,11 @@ import (
 	"net/http"
 	"net/netip"
 	"net/url"
-	"strings"
 	"syscall"
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/text/pemtext"
+	"github.com/iapmesh/iapmesh/internal/wire/localhost"
 	"github.com/iapmesh/iapmesh/internal/wire/scheme"
 )
 
@@ -86,7 +86,8 @@ func (u *Upstream) configure(c Config, p *Pool) error {
 	u.dialer.address = at.Path
 	if u.dialer.network == "tcp" {
 		u.dialer.address = cmp.Or(c.Address, net.JoinHostPort(at.Hostname(), port))
-		if _, err := netip.ParseAddr(at.Hostname()); err != nil && !isLocal(at.Hostname()) && c.Address == "" {
+		_, notIP := netip.ParseAddr(at.Hostname())
+		if notIP != nil && !localhost.IsName(at.Hostname()) && c.Address == "" {
 			u.name = &name{host: at.Hostname(), port: port}
 		}
 	}
@@ -280,7 +281,7 @@ func (d *dialer) connectSocket(ctx context.Context) (net.Conn, error) {
 		d.resolved.recordDial(began, err)
 		return c, err
 	}
-	if host, port, err := net.SplitHostPort(d.address); err == nil && isLocal(host) {
+	if host, port, err := net.SplitHostPort(d.address); err == nil && localhost.IsName(host) {
 		c, err := to.DialContext(ctx, d.network, net.JoinHostPort("127.0.0.1", port))
 		if err == nil || ctx.Err() != nil {
 			return c, err
@@ -288,10 +289,4 @@ func (d *dialer) connectSocket(ctx context.Context) (net.Conn, error) {
 		return to.DialContext(ctx, d.network, net.JoinHostPort("::1", port))
 	}
 	return to.DialContext(ctx, d.network, d.address)
-}
-
-// isLocal reports whether a host name always refers to this machine, regardless of DNS (RFC 6761).
-func isLocal(host string) bool {
-	name := strings.TrimSuffix(strings.ToLower(host), ".")
-	return name == "localhost" || strings.HasSuffix(name, ".localhost")
 }

@@ -17,10 +17,10 @@ import (
 	"net/http/pprof"
 	"net/netip"
 	"net/url"
-	"strings"
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/wire/localhost"
 )
 
 // Listen opens a listener on address, which must be a loopback IP address and a port.
@@ -93,7 +93,5 @@ func localOnly(next http.Handler) http.Handler {
 // isLoopbackHost reports whether a Host header names this machine. It ignores the port, which ssh -L and
 // kubectl port-forward may change.
 func isLoopbackHost(header string) bool {
-	host := (&url.URL{Host: header}).Hostname()
-	ip, err := netip.ParseAddr(host)
-	return strings.EqualFold(host, "localhost") || err == nil && ip.IsLoopback()
+	return localhost.Is((&url.URL{Host: header}).Hostname())
 }

@@ -10,6 +10,7 @@ import (
 	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/wire/localhost"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/signin/login"
 )
@@ -278,7 +279,7 @@ func (p *Plan) registration() string {
 }
 
 func (in *Interview) lookupHost(ctx context.Context, host string) ([]string, error) {
-	if strings.HasSuffix(host, ".localhost") { // browsers resolve these names without DNS (RFC 6761)
+	if localhost.IsName(host) { // browsers resolve these names without DNS (RFC 6761)
 		return []string{"127.0.0.1"}, nil
 	}
 	if in.LookupHost != nil {

@@ -31,11 +31,6 @@ func validHost(host string) error {
 		host)
 }
 
-// IsLoopback reports whether an address (host or host:port) is reachable only from this machine.
-func IsLoopback(address string) bool {
-	return joincommand.IsLoopback(address)
-}
-
 func (in *joinInterview) onlyProxy() bool { return len(in.Roles) == 1 && in.has(keyring.RoleProxy) }
 
 func (in *joinInterview) askAddress(ctx context.Context) error {
@@ -108,7 +103,7 @@ func (in *joinInterview) checkAddress(ctx context.Context) (string, error) {
 	if err := validHost(in.Address); err != nil {
 		return "", err
 	}
-	if IsLoopback(in.Address) && !IsLoopback(in.about.SourceAddress) {
+	if joincommand.IsLoopback(in.Address) && !joincommand.IsLoopback(in.about.SourceAddress) {
 		return "", fmt.Errorf("other machines cannot connect to %s", in.Address)
 	}
 
@@ -194,7 +189,7 @@ func (in *joinInterview) reachControlNodes(ctx context.Context) error {
 	var all sync.WaitGroup
 	for i, n := range nodes {
 		all.Go(func() {
-			if IsLoopback(n.Address) && !IsLoopback(in.about.SourceAddress) {
+			if joincommand.IsLoopback(n.Address) && !joincommand.IsLoopback(in.about.SourceAddress) {
 				errs[i] = fmt.Errorf("the control node in region %s advertises %s, which other machines cannot reach. "+
 					"On that node, run: iapmesh setup --open HOST", n.Region, n.Address)
 			} else if err := request.Reach(ctx, n.Address); err != nil {

@@ -15,6 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/atomicfile"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/system"
+	"github.com/iapmesh/iapmesh/internal/text/joincommand"
 	"github.com/iapmesh/iapmesh/internal/text/usertext"
 	"github.com/iapmesh/iapmesh/node"
 	"github.com/iapmesh/iapmesh/node/resource"
@@ -78,7 +79,7 @@ func (in *Interview) Open(ctx context.Context, o Opening) (*Opened, error) {
 	if c.Listen.Gossip == "" {
 		in.checkPort(ctx, "--listen-gossip", gossip)
 	}
-	if IsLoopback(c.Listen.Mesh) && !stillListens(mesh, c.Listen.Mesh) {
+	if joincommand.IsLoopback(c.Listen.Mesh) && !stillListens(mesh, c.Listen.Mesh) {
 		in.warn(fmt.Errorf("the node will no longer listen on %s: replace that address with %s in control_nodes "+
 			"of your profile", c.Listen.Mesh, advertised(o.Address, mesh)))
 	}
@@ -179,7 +180,7 @@ func stillListens(listen, previous string) bool {
 // openListener converts a loopback listen address to one on all interfaces. Other addresses are returned
 // unchanged.
 func openListener(listen string) string {
-	if IsLoopback(listen) {
+	if joincommand.IsLoopback(listen) {
 		return advertised("0.0.0.0", listen)
 	}
 	return listen
@@ -190,7 +191,7 @@ func (in *Interview) checkOwnAddress(ctx context.Context, host *string) (string,
 	if err := validHost(*host); err != nil {
 		return "", err
 	}
-	if IsLoopback(*host) {
+	if joincommand.IsLoopback(*host) {
 		return "", refusedError{fmt.Errorf("other machines cannot connect to %s", *host)}
 	}
 	if ip := net.ParseIP(*host); ip != nil {
