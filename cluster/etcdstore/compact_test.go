@@ -13,6 +13,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/etcdstore"
 	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/testkit/etcdtest"
 	"github.com/iapmesh/iapmesh/testkit/txntest"
 	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
@@ -64,7 +65,7 @@ func withUser(t *testing.T, addr string, cfg etcdstore.Config) etcdstore.Config 
 
 func TestLeaderCompactsDedicatedEtcd(t *testing.T) {
 	t.Parallel()
-	addr := startEtcd(t)
+	addr := etcdtest.Start(t, etcdtest.Config{}).Address
 	etcd := rawClient(t, addr)
 
 	m, _, last := writeLongHistory(t, config(addr, "/m/", "control-1"))
@@ -80,7 +81,7 @@ func TestSharedEtcdIsReportedButNotCompacted(t *testing.T) {
 	for _, key := range []string{"/a", "/registry/pods"} { // keys that sort before and after the mesh's prefix
 		t.Run(key, func(t *testing.T) {
 			t.Parallel()
-			addr := startEtcd(t)
+			addr := etcdtest.Start(t, etcdtest.Config{}).Address
 			etcd := rawClient(t, addr)
 			if _, err := etcd.Put(t.Context(), key, "x"); err != nil {
 				t.Fatal(err)
@@ -102,7 +103,7 @@ func TestSharedEtcdIsReportedButNotCompacted(t *testing.T) {
 
 func TestUncompactedHistoryIsReportedIfEtcdUserCannotCompact(t *testing.T) {
 	t.Parallel()
-	addr := startEtcd(t)
+	addr := etcdtest.Start(t, etcdtest.Config{}).Address
 	m, _, _ := writeLongHistory(t, withUser(t, addr, config(addr, "/m/", "control-1")))
 	waittest.Eventually(t, "Uncompacted reports a warning", func() bool { return m.Uncompacted() != nil })
 }
@@ -110,7 +111,7 @@ func TestUncompactedHistoryIsReportedIfEtcdUserCannotCompact(t *testing.T) {
 // The interceptor answers as etcd 3.5.28 and 3.6.0 do: https://github.com/etcd-io/etcd/issues/21663.
 func TestMemberProblemsAreReportedWithoutStatusPermission(t *testing.T) {
 	t.Parallel()
-	addr := startEtcd(t)
+	addr := etcdtest.Start(t, etcdtest.Config{}).Address
 	cut := newTCPProxy(t, "").addr
 	cfg := config(addr, "/m/", "control-1")
 	cfg.Client.Endpoints = append(cfg.Client.Endpoints, cut)

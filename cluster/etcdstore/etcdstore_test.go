@@ -16,13 +16,14 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/cluster/storetest"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/testkit/etcdtest"
 	"github.com/iapmesh/iapmesh/testkit/txntest"
 	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 func TestEtcdStorePassesConformanceSuite(t *testing.T) {
 	t.Parallel()
-	etcd := startEtcd(t) // shared, as a user's etcd may be; each harness has its own prefix
+	etcd := etcdtest.Start(t, etcdtest.Config{}).Address // shared, as a user's etcd may be; each harness has its own prefix
 	var meshes atomic.Int32
 	t.Run("suite", func(t *testing.T) {
 		storetest.Run(t, func(t *testing.T) storetest.Harness {
@@ -62,7 +63,7 @@ func rawClient(t *testing.T, etcd string) *clientv3.Client {
 // its watches.
 func TestStateIsReloadedAfterCompaction(t *testing.T) {
 	t.Parallel()
-	etcd := startEtcd(t)
+	etcd := etcdtest.Start(t, etcdtest.Config{}).Address
 	w := newTCPProxy(t, etcd)
 	near, far := open(t, config(etcd, "/m/", "control-1")), open(t, config(w.addr, "/m/", "control-2"))
 	rev := txntest.Commit(t, near, txntest.Put("k", "before", "gone", "x"))
@@ -97,7 +98,7 @@ func TestStateIsReloadedAfterCompaction(t *testing.T) {
 // commits.
 func TestPartitionedLeaderIsFenced(t *testing.T) {
 	t.Parallel()
-	etcd := startEtcd(t)
+	etcd := etcdtest.Start(t, etcdtest.Config{}).Address
 	w := newTCPProxy(t, etcd)
 	openWithShortLease := func(addr, node string) runningStore {
 		cfg := config(addr, "/m/", node)
@@ -160,7 +161,7 @@ func TestPartitionedLeaderIsFenced(t *testing.T) {
 
 func TestAdvanceEpochResetsWatchesAndKeepsRevisions(t *testing.T) {
 	t.Parallel()
-	etcd := startEtcd(t)
+	etcd := etcdtest.Start(t, etcdtest.Config{}).Address
 	m, other := open(t, config(etcd, "/m/", "control-1")), open(t, config(etcd, "/m/", "control-2"))
 	written := txntest.Commit(t, m, txntest.Put("k", "1"))
 	txntest.Wait(t, m, written)
@@ -211,7 +212,7 @@ func TestAdvanceEpochResetsWatchesAndKeepsRevisions(t *testing.T) {
 // applying changes on top of it.
 func TestDifferentClusterTriggersFullReload(t *testing.T) {
 	t.Parallel()
-	first, second := startEtcd(t), startEtcd(t)
+	first, second := etcdtest.Start(t, etcdtest.Config{}).Address, etcdtest.Start(t, etcdtest.Config{}).Address
 	w := newTCPProxy(t, first)
 	m, there := open(t, config(w.addr, "/m/", "control-1")), open(t, config(second, "/m/", "control-2"))
 	have := txntest.Commit(t, m, txntest.Put("k", "first", "first", ""))
@@ -241,7 +242,7 @@ func TestDifferentClusterTriggersFullReload(t *testing.T) {
 
 func TestStoreIsUnavailableUntilStateIsLoadedFromEtcd(t *testing.T) {
 	t.Parallel()
-	etcd := startEtcd(t)
+	etcd := etcdtest.Start(t, etcdtest.Config{}).Address
 	w := newTCPProxy(t, "")
 	cfg := config(w.addr, "/m/", "control-1")
 	cfg.Bootstrap = false

@@ -25,6 +25,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/etcdstore"
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/testkit/etcdtest"
 	"github.com/iapmesh/iapmesh/testkit/must"
 	"github.com/iapmesh/iapmesh/testkit/txntest"
 	"github.com/iapmesh/iapmesh/testkit/waittest"
@@ -85,7 +86,7 @@ func TestCommitFailsOverAndIsAppliedOnce(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			etcd := startEtcd(t)
+			etcd := etcdtest.Start(t, etcdtest.Config{}).Address
 			node, faults := openWithFaults(t, etcd)
 			for _, m := range queued {
 				faults <- m
@@ -104,7 +105,7 @@ func TestCommitFailsOverAndIsAppliedOnce(t *testing.T) {
 
 func TestResentCommitKeepsLaterWriteAndReportsItsOwnRevision(t *testing.T) {
 	t.Parallel()
-	etcd := startEtcd(t)
+	etcd := etcdtest.Start(t, etcdtest.Config{}).Address
 	node, faults := openWithFaults(t, etcd)
 	client := rawClient(t, etcd)
 	faults <- func(ctx context.Context, deliver func(context.Context) error) error {
@@ -127,7 +128,7 @@ func TestResentCommitKeepsLaterWriteAndReportsItsOwnRevision(t *testing.T) {
 // The error must not be Conflict, which would promise that nothing was written.
 func TestCommitOutcomeIsUnknownIfItsIDWasOverwritten(t *testing.T) {
 	t.Parallel()
-	etcd := startEtcd(t)
+	etcd := etcdtest.Start(t, etcdtest.Config{}).Address
 	node, faults := openWithFaults(t, etcd)
 	client := rawClient(t, etcd)
 	faults <- func(ctx context.Context, deliver func(context.Context) error) error {
@@ -147,7 +148,7 @@ func TestCommitOutcomeIsUnknownIfItsIDWasOverwritten(t *testing.T) {
 
 func TestRecordsAreNotResentAfterALostResponse(t *testing.T) {
 	t.Parallel()
-	node, faults := openWithFaults(t, startEtcd(t))
+	node, faults := openWithFaults(t, etcdtest.Start(t, etcdtest.Config{}).Address)
 	faults <- noQuorum
 	faults <- func(ctx context.Context, deliver func(context.Context) error) error {
 		return cmp.Or(deliver(ctx), rpctypes.ErrGRPCTimeout)
@@ -163,7 +164,7 @@ func TestRecordsAreNotResentAfterALostResponse(t *testing.T) {
 
 func TestCommitRefusedByAllMembersIsDefiniteFailure(t *testing.T) {
 	t.Parallel()
-	node, faults := openWithFaults(t, startEtcd(t))
+	node, faults := openWithFaults(t, etcdtest.Start(t, etcdtest.Config{}).Address)
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	faults <- func(ctx context.Context, deliver func(context.Context) error) error {
@@ -198,7 +199,7 @@ func TestHealthyReportsCertificateError(t *testing.T) {
 
 func TestHealthyReportsFullEtcdThatPreventsElection(t *testing.T) {
 	t.Parallel()
-	etcd := startEtcd(t)
+	etcd := etcdtest.Start(t, etcdtest.Config{}).Address
 	node := open(t, config(etcd, "/m/", "control-1"))
 	alarms := pb.NewMaintenanceClient(rawClient(t, etcd).ActiveConnection())
 	alarm := &pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, Alarm: pb.AlarmType_NOSPACE, MemberID: 1}
@@ -244,7 +245,7 @@ func muteFirstStream(cfg *etcdstore.Config, muted string) *atomic.Int32 {
 
 func TestWatchFailsOverFromFrozenMember(t *testing.T) {
 	t.Parallel()
-	cfg := config(startEtcd(t), "/m/", "control-1")
+	cfg := config(etcdtest.Start(t, etcdtest.Config{}).Address, "/m/", "control-1")
 	muteFirstStream(&cfg, "/etcdserverpb.Watch/Watch")
 	node := open(t, cfg)
 
@@ -253,7 +254,7 @@ func TestWatchFailsOverFromFrozenMember(t *testing.T) {
 
 func TestLeaseRenewalFailsOverFromFrozenMember(t *testing.T) {
 	t.Parallel()
-	cfg := config(startEtcd(t), "/m/", "control-1")
+	cfg := config(etcdtest.Start(t, etcdtest.Config{}).Address, "/m/", "control-1")
 	cfg.LeaseTTL = 18 * time.Second
 	renewals := muteFirstStream(&cfg, "/etcdserverpb.Lease/LeaseKeepAlive")
 

@@ -7,6 +7,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
 
+	"github.com/iapmesh/iapmesh/testkit/etcdtest"
 	"github.com/iapmesh/iapmesh/testkit/txntest"
 )
 
@@ -34,7 +35,7 @@ func dropPrevKV(
 // etcd omits the previous values of a commit that races with the start of a watch.
 func TestMissingPrevKVDoesNotResetWatches(t *testing.T) {
 	t.Parallel()
-	cfg := config(startEtcd(t), "/m/", "control-1")
+	cfg := config(etcdtest.Start(t, etcdtest.Config{}).Address, "/m/", "control-1")
 	cfg.Client.DialOptions = append(cfg.Client.DialOptions, grpc.WithChainStreamInterceptor(dropPrevKV))
 	m := open(t, cfg)
 

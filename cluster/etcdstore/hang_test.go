@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/testkit/etcdtest"
 	"github.com/iapmesh/iapmesh/testkit/txntest"
 )
 
@@ -50,7 +51,7 @@ func TestChangesAreDeliveredWhileDiskHangs(t *testing.T) {
 // A revocation that reaches a partitioned leader must fail, so that the client can try the next leader.
 func TestRequestsFailWhileEtcdIsUnreachable(t *testing.T) {
 	t.Parallel()
-	link := newTCPProxy(t, startEtcd(t))
+	link := newTCPProxy(t, etcdtest.Start(t, etcdtest.Config{}).Address)
 	cfg := config(link.addr, "/m/", "control-1")
 	cfg.LeaseTTL = time.Second
 	node := open(t, cfg)

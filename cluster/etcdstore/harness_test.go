@@ -5,14 +5,11 @@ import (
 	"context"
 	"io"
 	"net"
-	"net/url"
 	"sync"
 	"testing"
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"go.etcd.io/etcd/server/v3/embed"
-	"go.uber.org/zap"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
 
@@ -25,44 +22,6 @@ const (
 	patience = 2 * time.Minute // timeout for every wait; a passing test never reaches it
 	history  = 32              // small, so that the tests quickly exceed the retained history
 )
-
-// startEtcd runs a real single-member etcd and returns its address.
-func startEtcd(t testing.TB) string {
-	t.Helper()
-	addr, _ := startEtcdIn(t, t.TempDir())
-	return addr
-}
-
-// startEtcdIn runs etcd in a data directory, which may already contain data. It is stopped at the end of
-// the test unless stop is called earlier.
-func startEtcdIn(t testing.TB, dir string) (addr string, stop func()) {
-	t.Helper()
-	loopback := url.URL{Scheme: "http", Host: "127.0.0.1:0"}
-	cfg := embed.NewConfig()
-	cfg.Dir = dir
-	cfg.ListenClientUrls, cfg.AdvertiseClientUrls = []url.URL{loopback}, []url.URL{loopback}
-	cfg.ListenPeerUrls, cfg.AdvertisePeerUrls = []url.URL{loopback}, []url.URL{loopback}
-	cfg.InitialCluster = cfg.InitialClusterFromName(cfg.Name)
-	cfg.InitialClusterToken = cfg.Dir // gives each etcd its own cluster identity
-	cfg.ZapLoggerBuilder = embed.NewZapLoggerBuilder(zap.NewNop())
-	cfg.UnsafeNoFsync = true // these tests do not simulate power failures
-
-	server, err := embed.StartEtcd(cfg)
-	if err != nil {
-		t.Fatalf("start etcd: %v", err)
-	}
-	stop = sync.OnceFunc(server.Close)
-	t.Cleanup(stop)
-
-	select {
-	case <-server.Server.ReadyNotify():
-	case err := <-server.Err():
-		t.Fatalf("etcd failed before it was ready: %v", err)
-	case <-time.After(patience):
-		t.Fatal("timed out waiting until etcd is ready")
-	}
-	return server.Clients[0].Addr().String(), stop
-}
 
 // runningStore is a store whose Run method is running.
 type runningStore struct {

@@ -11,6 +11,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/testkit/etcdtest"
 	"github.com/iapmesh/iapmesh/testkit/must"
 	"github.com/iapmesh/iapmesh/testkit/txntest"
 	"github.com/iapmesh/iapmesh/testkit/waittest"
@@ -159,7 +160,7 @@ func TestNodeThatStartedWithoutDataReadsTheRestoredState(t *testing.T) {
 
 func TestManualDeletionOfSingleKeyIsApplied(t *testing.T) {
 	t.Parallel()
-	etcd := startEtcd(t)
+	etcd := etcdtest.Start(t, etcdtest.Config{}).Address
 	node := open(t, config(etcd, "/m/", "control-1"))
 	txntest.Commit(t, node, txntest.Put("damaged", "x", "ca", "kept"))
 

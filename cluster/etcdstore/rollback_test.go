@@ -8,6 +8,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/testkit/etcdtest"
 	"github.com/iapmesh/iapmesh/testkit/txntest"
 	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
@@ -35,7 +36,8 @@ func startRestorable(t *testing.T) *restorableEtcd {
 
 func (r *restorableEtcd) start(t *testing.T) (addr string) {
 	t.Helper()
-	addr, r.stop = startEtcdIn(t, r.dir)
+	server := etcdtest.Start(t, etcdtest.Config{Dir: r.dir})
+	addr, r.stop = server.Address, server.Stop
 	t.Cleanup(func() { r.heal("") }) // disconnect first, because a stopping etcd waits for its clients
 	return addr
 }

@@ -11,12 +11,13 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/etcdstore"
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/testkit/etcdtest"
 )
 
 // The command that creates a mesh writes the initial state with RunAlone, and it may be run again.
 func TestRunAloneWritesInitialStateToEtcd(t *testing.T) {
 	t.Parallel()
-	c := etcdstore.Config{Client: clientv3.Config{Endpoints: []string{"http://" + startEtcd(t)}}, NodeID: "n-1",
+	c := etcdstore.Config{Client: clientv3.Config{Endpoints: []string{"http://" + etcdtest.Start(t, etcdtest.Config{}).Address}}, NodeID: "n-1",
 		Logger: slog.New(slog.DiscardHandler)}
 
 	for _, want := range []int{0, 1} {

@@ -1,15 +1,10 @@
 package nodelog_test
 
 import (
-	"net/url"
-	"sync"
 	"testing"
 
-	"go.etcd.io/etcd/server/v3/embed"
-	"go.uber.org/zap"
-
 	"github.com/iapmesh/iapmesh/node"
-	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/etcdtest"
 	"github.com/iapmesh/iapmesh/testkit/nodetest"
 	"github.com/iapmesh/iapmesh/testkit/tier"
 )
@@ -19,7 +14,7 @@ func TestLeadershipAndQuorumAreLoggedWithEtcd(t *testing.T) {
 	tier.Long(t)
 
 	dir, address := t.TempDir(), nodetest.Addresses(t)()
-	stopEtcd := startEtcd(t, dir, address)
+	stopEtcd := etcdtest.Start(t, etcdtest.Config{Dir: dir, Address: address}).Stop
 	log := &meshLog{T: t}
 	mesh := nodetest.StartWith(log, func(c *node.Config) {
 		c.Store = node.Store{Engine: "etcd", Endpoints: []string{"http://" + address}}
@@ -41,27 +36,10 @@ func TestLeadershipAndQuorumAreLoggedWithEtcd(t *testing.T) {
 	log.await(before, noQuorum, "node=eu-1")
 	log.await(before, noQuorum, "node=us-1")
 
-	startEtcd(t, dir, address)
+	etcdtest.Start(t, etcdtest.Config{Dir: dir, Address: address})
 	log.await(before, restored, "node=eu-1")
 	log.await(before, restored, "node=us-1")
 	for _, r := range mesh.Regions() {
 		r.Stop() // stop the nodes first, because etcd waits for its clients when it closes
 	}
-}
-
-// startEtcd runs a single-member etcd cluster until stop is called or the test ends.
-func startEtcd(t *testing.T, dir, address string) (stop func()) {
-	clients, peers := []url.URL{{Scheme: "http", Host: address}}, []url.URL{{Scheme: "http", Host: "127.0.0.1:0"}}
-	config := embed.NewConfig()
-	config.Dir, config.UnsafeNoFsync = dir, true
-	config.ListenClientUrls, config.AdvertiseClientUrls = clients, clients
-	config.ListenPeerUrls, config.AdvertisePeerUrls = peers, peers
-	config.InitialCluster = config.InitialClusterFromName(config.Name)
-	config.ZapLoggerBuilder = embed.NewZapLoggerBuilder(zap.NewNop())
-
-	server := must.Get(embed.StartEtcd(config))
-	stop = sync.OnceFunc(server.Close)
-	t.Cleanup(stop)
-	<-server.Server.ReadyNotify()
-	return stop
 }

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/node"
+	"github.com/iapmesh/iapmesh/testkit/etcdtest"
 	"github.com/iapmesh/iapmesh/testkit/nodetest"
 	"github.com/iapmesh/iapmesh/testkit/tier"
 )
@@ -18,7 +19,7 @@ func TestStalledRolloutIsLoggedWithEtcd(t *testing.T) {
 	tier.Long(t)
 
 	address := nodetest.Addresses(t)()
-	startEtcd(t, t.TempDir(), address)
+	etcdtest.Start(t, etcdtest.Config{Address: address})
 	log := &meshLog{T: t}
 	mesh := nodetest.StartWith(log, func(c *node.Config) {
 		c.Store = node.Store{Engine: "etcd", Endpoints: []string{"http://" + address}}

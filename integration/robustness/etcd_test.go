@@ -6,7 +6,6 @@ import (
 	"io"
 	"math/rand/v2"
 	"net"
-	"net/url"
 	"os"
 	"path/filepath"
 	"slices"
@@ -16,11 +15,9 @@ import (
 	"testing"
 	"time"
 
-	"go.etcd.io/etcd/server/v3/embed"
-	"go.uber.org/zap"
-
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+	"github.com/iapmesh/iapmesh/testkit/etcdtest"
 	"github.com/iapmesh/iapmesh/testkit/nodetest"
 	"github.com/iapmesh/iapmesh/testkit/tier"
 )
@@ -29,7 +26,7 @@ import (
 type etcdServer struct {
 	t       testing.TB
 	dir     string
-	server  *embed.Etcd
+	server  etcdtest.Server
 	address atomic.Pointer[string] // changes at each start
 
 	backup      string // a copy of dir; empty if there is none
@@ -40,40 +37,26 @@ type etcdServer struct {
 func startEtcd(t testing.TB) *etcdServer {
 	e := &etcdServer{t: t, dir: filepath.Join(t.TempDir(), "etcd")}
 	e.start()
-	t.Cleanup(func() { e.server.Close() })
+	t.Cleanup(func() { e.server.Stop() })
 	return e
 }
 
 func (e *etcdServer) start() {
-	loopback := []url.URL{{Scheme: "http", Host: "127.0.0.1:0"}}
-	config := embed.NewConfig()
-	config.Dir = e.dir
-	config.ListenClientUrls, config.AdvertiseClientUrls = loopback, loopback
-	config.ListenPeerUrls, config.AdvertisePeerUrls = loopback, loopback
-	config.InitialCluster = config.InitialClusterFromName(config.Name)
-	config.ZapLoggerBuilder = embed.NewZapLoggerBuilder(zap.NewNop())
-	config.UnsafeNoFsync = true
-
-	server, err := embed.StartEtcd(config)
-	if err != nil {
-		e.t.Fatalf("start etcd: %v", err)
-	}
-	e.server = server
-
-	select {
-	case <-server.Server.ReadyNotify():
-	case <-time.After(nodetest.Patience):
-		e.t.Fatal("etcd did not become ready")
-	}
-	e.address.Store(new(server.Clients[0].Addr().String()))
+	e.server = etcdtest.Start(withoutCleanup{e.t}, etcdtest.Config{Dir: e.dir})
+	e.address.Store(new(e.server.Address))
 }
+
+// withoutCleanup keeps a restarted etcd running until the nodes have stopped.
+type withoutCleanup struct{ testing.TB }
+
+func (withoutCleanup) Cleanup(func()) {}
 
 // copyEtcd stops etcd, replaces the directory to with a copy of from, and starts etcd again.
 func (c *cluster) copyEtcd(from, to string) {
 	for _, m := range c.controls {
 		m.etcd.setCut(true) // otherwise etcd would wait for its clients when it closes
 	}
-	c.etcd.server.Close()
+	c.etcd.server.Stop()
 
 	c.must(os.RemoveAll(to))
 	c.must(os.CopyFS(to, os.DirFS(from)))

@@ -2,48 +2,19 @@ package bootstrap_test
 
 import (
 	"log/slog"
-	"net/url"
 	"path/filepath"
 	"testing"
-	"time"
-
-	"go.etcd.io/etcd/server/v3/embed"
-	"go.uber.org/zap"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/node"
 	"github.com/iapmesh/iapmesh/node/bootstrap"
+	"github.com/iapmesh/iapmesh/testkit/etcdtest"
 )
-
-// startEtcd starts a single-member etcd cluster and returns its URL.
-func startEtcd(t *testing.T) string {
-	t.Helper()
-	c := embed.NewConfig()
-	c.Dir = t.TempDir()
-	loopback := []url.URL{{Scheme: "http", Host: "127.0.0.1:0"}}
-	c.ListenClientUrls, c.AdvertiseClientUrls, c.ListenPeerUrls, c.AdvertisePeerUrls = loopback, loopback, loopback,
-		loopback
-	c.InitialCluster = c.InitialClusterFromName(c.Name)
-	c.ZapLoggerBuilder = embed.NewZapLoggerBuilder(zap.NewNop())
-
-	server, err := embed.StartEtcd(c)
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(server.Close)
-
-	select {
-	case <-server.Server.ReadyNotify():
-	case <-time.After(time.Minute):
-		t.Fatal("etcd did not become ready within a minute")
-	}
-	return "http://" + server.Clients[0].Addr().String()
-}
 
 func TestInitRejectsSecondMeshInSameStore(t *testing.T) {
 	t.Parallel()
 	for engine, store := range map[string]node.Store{
-		"raft": {}, "etcd": {Engine: "etcd", Endpoints: []string{startEtcd(t)}},
+		"raft": {}, "etcd": {Engine: "etcd", Endpoints: []string{"http://" + etcdtest.Start(t, etcdtest.Config{}).Address}},
 	} {
 		t.Run(engine, func(t *testing.T) {
 			t.Parallel()

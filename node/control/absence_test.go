@@ -15,6 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 const aDay = 24 * time.Hour
@@ -45,7 +46,7 @@ func (w *fixture) absentSites(names ...string) (sites []*joiner) {
 	}
 
 	w.pass(aDay, sites...)
-	w.eventually("the private proxies have expired", func() bool {
+	waittest.Eventually(w.t, "the private proxies have expired", func() bool {
 		return !slices.ContainsFunc(sites, func(j *joiner) bool { return w.node(j).State != keyring.NodeExpired })
 	})
 	return sites
@@ -100,7 +101,7 @@ func TestOnlyTrustedProxiesCanRenewAfter90DaysOffline(t *testing.T) {
 	}
 
 	w.awaitWarningOfKind(returned, "expired returned after more than seven days")
-	w.eventually("the audit log records the late return", func() bool {
+	waittest.Eventually(w.t, "the audit log records the late return", func() bool {
 		return slices.ContainsFunc(w.auditLog.with(audit.KindAdmin, "reason", keyring.ReasonReturnedLate),
 			func(r *audit.Record) bool { return r.Detail["name"] == "expired" && r.Detail["away"] == "2160h0m0s" })
 	})
@@ -137,7 +138,7 @@ func TestOfflineProxyRemovalDeadlineSurvivesLeaderChange(t *testing.T) {
 	w.wantStillTrusted("before the new leader has listened for an hour", site)
 
 	w.pass(time.Second, site)
-	w.eventually("the absent proxy has left the mesh", func() bool { return w.node(site).State == keyring.NodeLeft })
+	waittest.Eventually(w.t, "the absent proxy has left the mesh", func() bool { return w.node(site).State == keyring.NodeLeft })
 	wantKind(t, "a return", errOf2(w.Provision.Renew(t.Context(), site.id(), site.body.Csr)), fault.Denied, "left")
 	if w.node(site).LeftByRule() {
 		t.Error("the proxy is marked as LeftByRule and would rejoin automatically, want it not to")
@@ -157,15 +158,15 @@ func TestRolloutAndKeyCleanupDoNotWaitForOfflineNode(t *testing.T) {
 		t.Errorf("rollout = %v, want it complete and in force on 1 node, without the absent proxy", r)
 	}
 
-	w.eventually("the absent proxy has no active session key", func() bool { return w.view().Keyring.ActiveSessionKey(site.id()) == nil })
-	w.eventually("the absent proxy's session keys are deleted", func() bool {
+	waittest.Eventually(w.t, "the absent proxy has no active session key", func() bool { return w.view().Keyring.ActiveSessionKey(site.id()) == nil })
+	waittest.Eventually(w.t, "the absent proxy's session keys are deleted", func() bool {
 		w.pass(3*time.Hour, site)
 		return len(w.view().Keyring.SigningKeysOf(site.id())) == 0
 	})
 	w.wantStillTrusted("meanwhile", site)
 
 	must.Do(t, errOf2(w.Provision.Renew(t.Context(), site.id(), site.body.Csr)))
-	w.eventually("the returned proxy is quarantined for lacking a feature", func() bool {
+	waittest.Eventually(w.t, "the returned proxy is quarantined for lacking a feature", func() bool {
 		w.clock.advance(time.Second)
 		w.allNodesReport()
 		return w.node(site).State == keyring.NodeQuarantined
@@ -207,7 +208,7 @@ func TestOfflineProxyStaysExpiredAfterQuarantineReleaseOrRestore(t *testing.T) {
 	must.Do(t, renew(back))
 	for _, j := range sites {
 		must.Do(t, errOf2(w.Provision.QuarantineNode(ctx, &iapmeshv1.QuarantineNodeRequest{Node: j.id()})))
-		w.eventually("the node is released from quarantine", func() bool {
+		waittest.Eventually(w.t, "the node is released from quarantine", func() bool {
 			resp, err := w.Provision.ReleaseNode(ctx, &iapmeshv1.ReleaseNodeRequest{Node: j.id()})
 			if j == off && resp.GetNode().GetState() == iapmeshv1.NodeState_NODE_STATE_ACTIVE {
 				t.Error("the absent node is active after its release, want expired; a new leader would leave it active for a day")

@@ -24,6 +24,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 var errFull = fault.New(fault.Exhausted, "the spool of the test is full")
@@ -69,7 +70,7 @@ func (w *fixture) pendingRecords() []store.Entry {
 
 func (w *fixture) awaitRecords() {
 	w.t.Helper()
-	w.eventually("no audit record is pending", func() bool { return len(w.pendingRecords()) == 0 })
+	waittest.Eventually(w.t, "no audit record is pending", func() bool { return len(w.pendingRecords()) == 0 })
 }
 
 // hasPendingRecord reports whether a transaction stores a pending audit record that contains text.
@@ -206,7 +207,7 @@ func TestDelayedAuditRecordKeepsItsTimeAndRevision(t *testing.T) {
 	if now := w.view().FeaturesInUse(); !slices.Equal(now, features) {
 		t.Errorf("features in use after a revocation = %v, want them unchanged: %v", now, features)
 	}
-	w.eventually("the status warns that records are still queued", func() bool { return warns("records are still queued") })
+	waittest.Eventually(w.t, "the status warns that records are still queued", func() bool { return warns("records are still queued") })
 
 	w.clock.advance(time.Hour)
 	log.full.Store(false)
@@ -215,7 +216,7 @@ func TestDelayedAuditRecordKeepsItsTimeAndRevision(t *testing.T) {
 	if len(got) != 1 || !got[0].Time.Equal(when) || got[0].Detail["revision"] != at.String() || got[0].Detail["of"] == "" {
 		t.Errorf("audit records = %+v, want one with time %s and revision %s, marked as late", got, when, at)
 	}
-	w.eventually("the status no longer warns about the spool", func() bool { return !warns("spool") })
+	waittest.Eventually(w.t, "the status no longer warns about the spool", func() bool { return !warns("spool") })
 }
 
 func TestExcessPendingAuditRecordsAreLoggedAsGap(t *testing.T) {
@@ -237,7 +238,7 @@ func TestExcessPendingAuditRecordsAreLoggedAsGap(t *testing.T) {
 			const times = 1100
 			w.floodPending(times, audit.Record{Kind: audit.KindRevocation, Time: w.clock.now(),
 				Actor: audit.Actor{Subject: by}, Detail: map[string]string{"action": repeated}})
-			w.eventually("at most 1000 records are pending", func() bool { return len(w.pendingRecords()) <= 1000 })
+			waittest.Eventually(w.t, "at most 1000 records are pending", func() bool { return len(w.pendingRecords()) <= 1000 })
 
 			log.full.Store(false)
 			w.awaitRecords()

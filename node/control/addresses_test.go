@@ -14,6 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // reportFrom delivers a report in which the node advertises the given addresses.
@@ -48,7 +49,7 @@ func TestLeaderStoresReportedAddressChangesWithRateLimit(t *testing.T) {
 		"follows", "ap-south", iapmeshv1.Role_ROLE_CONTROL)
 	proxy, other := w.joined(w.boot, "proxy", "eu-west"), w.joined(w.boot, "other", "eu-west")
 	for _, j := range []*joiner{voterNode, nonVoterNode} {
-		w.eventually("the control node is a Raft member", func() bool { member, _ := e.votes(j); return member })
+		waittest.Eventually(w.t, "the control node is a Raft member", func() bool { member, _ := e.votes(j); return member })
 	}
 	must.Do(t, e.set(voterNode.id(), "127.0.0.1:9", true))
 	before := w.node(other).Addresses
@@ -57,17 +58,17 @@ func TestLeaderStoresReportedAddressChangesWithRateLimit(t *testing.T) {
 		to := keyring.Addresses{Mesh: fmt.Sprintf("10.0.0.%d:7443", i), Gossip: fmt.Sprintf("10.0.0.%d:7444", i),
 			Proxy: "login.example.com:443"}
 		w.reportFrom(j, to)
-		w.eventually("the node's record has the reported addresses", func() bool { return w.node(j).Addresses == to })
+		waittest.Eventually(w.t, "the node's record has the reported addresses", func() bool { return w.node(j).Addresses == to })
 	}
 
-	w.eventually("the Raft configuration has the new addresses", func() bool {
+	waittest.Eventually(w.t, "the Raft configuration has the new addresses", func() bool {
 		a, b := e.get(voterNode.id()), e.get(nonVoterNode.id())
 		return a.Address == "10.0.0.0:7443" && a.Voter && b.Address == "10.0.0.1:7443" && !b.Voter
 	})
 	if got := w.node(other).Addresses; got != before {
 		t.Errorf("addresses of a node that did not move = %v, want %v", got, before)
 	}
-	w.eventually("the audit log records all three moves",
+	waittest.Eventually(w.t, "the audit log records all three moves",
 		func() bool { return len(w.auditLog.with("admin", "action", "node.move")) == 3 })
 
 	// A node that keeps reporting new addresses causes only a few commits, and its record is correct in the
@@ -88,7 +89,7 @@ func TestLeaderStoresReportedAddressChangesWithRateLimit(t *testing.T) {
 
 	w.clock.advance(time.Minute)
 	w.reportFrom(proxy, last)
-	w.eventually("the node's record has the last reported addresses", func() bool { return w.node(proxy).Addresses == last })
+	waittest.Eventually(w.t, "the node's record has the last reported addresses", func() bool { return w.node(proxy).Addresses == last })
 }
 
 func TestInvalidReportedAddressesAreIgnored(t *testing.T) {
@@ -126,7 +127,7 @@ func TestUnreachableVoterDoesNotCountTowardQuorum(t *testing.T) {
 	a, b := w.joined(w.boot, "near", "us-east", iapmeshv1.Role_ROLE_CONTROL), w.joined(w.boot, "out", "ap-south",
 		iapmeshv1.Role_ROLE_CONTROL)
 	for _, j := range []*joiner{a, b} {
-		w.eventually("the control node is a Raft member", func() bool { member, _ := e.votes(j); return member })
+		waittest.Eventually(w.t, "the control node is a Raft member", func() bool { member, _ := e.votes(j); return member })
 		must.Do(t, e.set(j.id(), "127.0.0.1:9", true))
 	}
 

@@ -23,6 +23,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 func TestJoinEnrollsNode(t *testing.T) {
@@ -317,7 +318,7 @@ func TestRepeatedJoinIsIdempotent(t *testing.T) {
 	wantKind(t, "another one", err, fault.Exhausted, "1 of 1, most recently by "+j.id()+" (web-1) at")
 
 	w.clock.advance(48 * time.Hour)
-	w.eventually("the unconfirmed node has left the mesh", func() bool { return w.node(j).State == keyring.NodeLeft })
+	waittest.Eventually(w.t, "the unconfirmed node has left the mesh", func() bool { return w.node(j).State == keyring.NodeLeft })
 	_, err = w.Provision.Join(t.Context(), j.attempt())
 	wantKind(t, "two days later", err, fault.Denied, "join again")
 
@@ -325,7 +326,7 @@ func TestRepeatedJoinIsIdempotent(t *testing.T) {
 	secret = w.issue(nil)
 	k := w.joined(secret, "web-3", "eu-west")
 	w.clock.advance(25 * time.Hour)
-	w.eventually("the key has expired", func() bool { return w.key(secret.ID()).State == keyring.KeyExpired })
+	waittest.Eventually(w.t, "the key has expired", func() bool { return w.key(secret.ID()).State == keyring.KeyExpired })
 	if _, err := w.Provision.Join(t.Context(), k.attempt()); err != nil {
 		t.Errorf("repeating a join with an expired key: got error %v, want nil", err)
 	}
@@ -428,7 +429,7 @@ func TestJoinThatIsNeverConfirmedDoesNotConsumeKeyUse(t *testing.T) {
 	must.Do(t, err)
 
 	w.clock.advance(keyring.UnconfirmedAfter)
-	w.eventually("the unconfirmed node has left", func() bool { return w.node(j).State == keyring.NodeLeft })
+	waittest.Eventually(w.t, "the unconfirmed node has left", func() bool { return w.node(j).State == keyring.NodeLeft })
 	if k := w.key(secret.ID()); k.Uses != 0 || k.State != keyring.KeyActive || len(k.RecentUses) != 0 {
 		t.Errorf("key = %+v, want it active again with no uses", k)
 	}
@@ -498,7 +499,7 @@ func TestSilentNodeExpiresThenRecoversOrLeaves(t *testing.T) {
 	j, gone := w.joined(w.boot, "web-1", "eu-west"), w.joined(w.boot, "web-2", "eu-west")
 
 	w.pass(keyring.ExpireAfter, j, gone)
-	w.eventually("both nodes have expired", func() bool {
+	waittest.Eventually(w.t, "both nodes have expired", func() bool {
 		return w.node(j).State == keyring.NodeExpired && w.node(gone).State == keyring.NodeExpired
 	})
 
@@ -509,7 +510,7 @@ func TestSilentNodeExpiresThenRecoversOrLeaves(t *testing.T) {
 	}
 
 	w.pass(keyring.LeftAfter, gone)
-	w.eventually("the node that stayed silent has left, with an audit record", func() bool {
+	waittest.Eventually(w.t, "the node that stayed silent has left, with an audit record", func() bool {
 		records := w.auditLog.with(audit.KindAdmin, "action", "node.left")
 		return w.node(gone).State == keyring.NodeLeft && len(records) == 1 && records[0].Detail["node"] == gone.id()
 	})
@@ -521,7 +522,7 @@ func TestSilentNodeExpiresThenRecoversOrLeaves(t *testing.T) {
 func TestNonLeaderRejectsCallsAndNamesLeader(t *testing.T) {
 	t.Parallel()
 	w := newFixture(t) // this node is not the leader
-	w.eventually("the first view is available", func() bool { return w.view() != nil })
+	waittest.Eventually(w.t, "the first view is available", func() bool { return w.view() != nil })
 	before := w.view().Revision
 
 	for what, call := range map[string]func() error{

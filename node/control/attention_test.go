@@ -14,6 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 func TestStatusWarnsAboutKeyRotationsAndRestores(t *testing.T) {
@@ -88,7 +89,7 @@ func TestStatusWarnsAboutKeyRotationsAndRestores(t *testing.T) {
 	wantWarnings("confirmed", overdue)
 	_, _, _, err = w.Provision.RevokeKey(t.Context(), "admin/ana", revokeKey(scheduled.ID()))
 	must.Do(t, err)
-	w.eventually("the new CA is active, after all nodes have acknowledged it", func() bool {
+	waittest.Eventually(w.t, "the new CA is active, after all nodes have acknowledged it", func() bool {
 		w.clock.advance(time.Second)
 		w.allNodesReport()
 		return w.view().Keyring.Authorities[serial].State == keyring.AuthorityActive

@@ -18,6 +18,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 func (w *fixture) reportsEnd(j *joiner, run audit.Run, size uint64) {
@@ -53,7 +54,7 @@ func TestAuditLogEndSurvivesLeaderChange(t *testing.T) {
 
 	w.Reports.HearAuditLogEnd(px.id(), &iapmeshv1.AuditLogEnd{Run: audit.Run(5).String(), Size: 12, Closed: true})
 	w.clock.advance(time.Minute)
-	w.eventually("the node's record has the closed end of its log", func() bool { return w.node(px).AuditLogEnd.Closed })
+	waittest.Eventually(w.t, "the node's record has the closed end of its log", func() bool { return w.node(px).AuditLogEnd.Closed })
 
 	stop()
 	w.configure(func(*control.Config) {})
@@ -64,7 +65,7 @@ func TestAuditLogEndSurvivesLeaderChange(t *testing.T) {
 
 	// The node runs again, with a release that reports no log end or an invalid one.
 	w.Reports.HearAuditLogEnd(px.id(), &iapmeshv1.AuditLogEnd{Run: audit.EndOfLog, Closed: true})
-	w.eventually("the log end in the node's record is open again", func() bool { return !w.node(px).AuditLogEnd.Closed })
+	waittest.Eventually(w.t, "the log end in the node's record is open again", func() bool { return !w.node(px).AuditLogEnd.Closed })
 	if got := w.node(px).AuditLogEnd; got.Size != 12 {
 		t.Errorf("log end in the node's record = %+v, want size 12", got)
 	}

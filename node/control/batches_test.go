@@ -25,6 +25,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 	"github.com/iapmesh/iapmesh/testkit/must"
 	"github.com/iapmesh/iapmesh/testkit/tier"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // countCommits returns a function that reports the number of commits since this call.
@@ -54,7 +55,7 @@ func (w *largeMesh) callConcurrently(calls int, call func(i int) error) []error 
 	}
 
 	begun.Wait()
-	w.eventually("all concurrent calls have returned", func() bool {
+	waittest.Eventually(w.t, "all concurrent calls have returned", func() bool {
 		for range 10 {
 			w.allNodesReport()
 			w.round(true)

@@ -19,6 +19,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // authorityStates lists the states of all CAs in order of age, each followed by a space.
@@ -75,7 +76,7 @@ func TestCARotatesOnceAllLiveNodesKnowNextCA(t *testing.T) {
 		t.Fatalf("CA states = %q, want \"active prepared \" while a live node has not acknowledged the new CA", got)
 	}
 
-	w.eventually("the next CA is active",
+	waittest.Eventually(w.t, "the next CA is active",
 		func() bool { w.allNodesReport(); return w.authorityStates() == "retired active " })
 
 	chain := w.certificate(web)
@@ -102,7 +103,7 @@ func TestCARotatesOnceAllLiveNodesKnowNextCA(t *testing.T) {
 	}
 
 	for _, action := range []string{"ca.prepare", "ca.activate"} {
-		w.eventually("the record of "+action,
+		waittest.Eventually(w.t, "the record of "+action,
 			func() bool { return len(w.auditLog.with(audit.KindRotation, "action", action)) == 1 })
 	}
 
@@ -121,7 +122,7 @@ func TestRetiredCAIsPrunedOnceNothingDependsOnIt(t *testing.T) {
 
 	_, _, err := w.Secrets.RotateAuthority(t.Context(), "admin/ana", false)
 	must.Do(t, err)
-	w.eventually("the next CA is active",
+	waittest.Eventually(w.t, "the next CA is active",
 		func() bool { w.allNodesReport(); return w.authorityStates() == "retired active " })
 	if holds := keyring.Holds(*w.view().Keyring.Authorities[first], w.view().Keyring.Contents,
 		w.clock.now()); len(holds) != 3 {
@@ -136,12 +137,12 @@ func TestRetiredCAIsPrunedOnceNothingDependsOnIt(t *testing.T) {
 	}
 
 	w.clock.advance(89 * 24 * time.Hour)
-	w.eventually("the retired CA is pruned", func() bool { w.allNodesReport(); return w.authorityStates() == "active " })
+	waittest.Eventually(w.t, "the retired CA is pruned", func() bool { w.allNodesReport(); return w.authorityStates() == "active " })
 	if v := w.view().Keyring; v.Secrets[keyring.GroupControl+"/ca-"+first] != nil ||
 		len(v.ActiveAuthority().CrossCertificates) != 0 {
 		t.Error("the pruned CA's private key or cross-certificate is still stored, want both deleted")
 	}
-	w.eventually("the audit log has the ca.prune record",
+	waittest.Eventually(w.t, "the audit log has the ca.prune record",
 		func() bool { return len(w.auditLog.with(audit.KindRotation, "action", "ca.prune")) == 1 })
 }
 
@@ -160,7 +161,7 @@ func TestCARotationIsRefusedAtMaximumNumberOfCAs(t *testing.T) {
 		w.clock.advance(24 * time.Hour)
 		_, _, err = w.Secrets.RotateAuthority(t.Context(), "admin/ana", false)
 		must.Do(t, err)
-		w.eventually("the next CA is active", func() bool {
+		waittest.Eventually(w.t, "the next CA is active", func() bool {
 			w.allNodesReport()
 			return w.view().Keyring.ActiveAuthority() != nil && len(w.view().Keyring.Authorities) == n+2 &&
 				!bytes.Contains([]byte(w.authorityStates()), []byte("prepared"))
@@ -181,7 +182,7 @@ func TestCARotatesOnSchedule(t *testing.T) {
 	}
 
 	w.clock.advance(time.Hour)
-	w.eventually("the next CA is active",
+	waittest.Eventually(w.t, "the next CA is active",
 		func() bool { w.allNodesReport(); return w.authorityStates() == "retired active " })
 
 	w.settings("ca_rotation: 0s")
@@ -217,7 +218,7 @@ func TestGroupKeyRotationReencryptsSecrets(t *testing.T) {
 		must.Do(t, err)
 
 		must.Do(t, rotate(t.Context()))
-		w.eventually("another version "+name,
+		waittest.Eventually(w.t, "another version "+name,
 			func() bool { return w.view().Keyring.Groups[keyring.GroupProxies].Version == before.Version+1 })
 
 		for _, s := range w.view().Keyring.Secrets {
@@ -240,7 +241,7 @@ func TestGroupKeyRotationReencryptsSecrets(t *testing.T) {
 
 	_, err := w.Secrets.RotateRecipientGroup(t.Context(), "admin/ana", "nobody")
 	wantKind(t, "a recipient group that is not there", err, fault.NotFound, "nobody")
-	w.eventually("both rotations are in the audit log", func() bool { // the leader records a scheduled rotation after the commit
+	waittest.Eventually(w.t, "both rotations are in the audit log", func() bool { // the leader records a scheduled rotation after the commit
 		records := 0
 		for _, r := range w.auditLog.with(audit.KindRotation, "action", "group.rotate") {
 			if r.Detail["group"] == keyring.GroupProxies {
@@ -312,12 +313,12 @@ func TestQuarantinedNodeCannotDecryptNewSecrets(t *testing.T) {
 	}
 
 	for _, name := range []string{keyring.GroupProxies, keyring.GroupGossip, assert} {
-		w.eventually(name+" without it", func() bool { return !w.opens(gone, name) && w.opens(stays, name) })
+		waittest.Eventually(w.t, name+" without it", func() bool { return !w.opens(gone, name) && w.opens(stays, name) })
 	}
 	if bytes.Equal(handoff, w.secret(stays, keyring.SecretHandoff)) {
 		t.Error("the hand-off key that the quarantined node knows is still in use, want it replaced")
 	}
-	w.eventually("the gossip ring has only a key that the quarantined node does not know", func() bool {
+	waittest.Eventually(w.t, "the gossip ring has only a key that the quarantined node does not know", func() bool {
 		w.allNodesReport()
 		now := w.ring(stays)
 		return len(now) == 1 && !bytes.Equal(now[0], ring[0])

@@ -12,6 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // votersWorld is a leader with additional voting control nodes, each in its own region.
@@ -32,7 +33,7 @@ func startVoters(t *testing.T, others int) *votersWorld {
 		w.others = append(w.others, w.joined(w.boot, fmt.Sprint("c", i), fmt.Sprint("r", i), iapmeshv1.Role_ROLE_CONTROL))
 	}
 
-	w.eventually("all control nodes are voters", func() bool {
+	waittest.Eventually(w.t, "all control nodes are voters", func() bool {
 		w.pass(time.Second)
 		return w.voters() == others+1
 	})
@@ -72,7 +73,7 @@ func TestShrinkingFromFiveNodesKeepsVoterCountOdd(t *testing.T) {
 			t.Parallel()
 			w := startVoters(t, 4)
 			for i, want := range []int{3, 3, 1, 1} {
-				w.eventually("the removal succeeds instead of asking for a retry", func() bool {
+				waittest.Eventually(w.t, "the removal succeeds instead of asking for a retry", func() bool {
 					err := remove(w, w.others[i])
 					if !fault.Is(err, fault.Unavailable) {
 						must.Do(t, err)
@@ -80,7 +81,7 @@ func TestShrinkingFromFiveNodesKeepsVoterCountOdd(t *testing.T) {
 					return err == nil
 				})
 				if i != 2 { // don't wait after the third removal: the last one follows at once, as in a script
-					w.eventually(fmt.Sprint(want, " voters"), func() bool {
+					waittest.Eventually(w.t, fmt.Sprint(want, " voters"), func() bool {
 						member, _ := w.members.votes(w.others[i])
 						return !member && w.voters() == want
 					})

@@ -12,6 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // signedDenial returns the wire form of a denial signed with an administrator's key.
@@ -81,7 +82,7 @@ func TestSignedDenialIsCommittedOnceAsRevocation(t *testing.T) {
 	}
 
 	w.clock.advance(keyring.DenialLife + time.Hour)
-	w.eventually("lifts older than any valid denial are forgotten",
+	waittest.Eventually(w.t, "lifts older than any valid denial are forgotten",
 		func() bool { return len(ring().Lifted) == 0 })
 }
 

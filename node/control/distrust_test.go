@@ -11,6 +11,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 	"github.com/iapmesh/iapmesh/testkit/must"
 	"github.com/iapmesh/iapmesh/testkit/tier"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // A node that is quarantined and then revoked could also decrypt its region's assertion key. That key must
@@ -43,7 +44,7 @@ func TestRevokingQuarantinedNodeRevokesItsAssertionKey(t *testing.T) {
 
 			must.Do(t, errOf4(w.Provision.RevokeKey(t.Context(), "admin/ana",
 				&iapmeshv1.RevokeKeyRequest{Key: secret.ID(), Cascade: iapmeshv1.Cascade_CASCADE_QUARANTINE})))
-			w.eventually("the quarantined nodes are removed from the assertion group", func() bool {
+			waittest.Eventually(w.t, "the quarantined nodes are removed from the assertion group", func() bool {
 				group := keyring.AssertionGroup("eu-west", "")
 				return !w.opens(j, group) && !w.opens(second, group)
 			})
@@ -55,7 +56,7 @@ func TestRevokingQuarantinedNodeRevokesItsAssertionKey(t *testing.T) {
 			if k := w.view().Keyring.SigningKeys[first.KID]; k.Verifies() {
 				t.Errorf("the assertion key that the revoked node could decrypt is %s, want it to stop verifying", k.State)
 			}
-			w.eventually("a new assertion key is active", func() bool {
+			waittest.Eventually(w.t, "a new assertion key is active", func() bool {
 				now := w.view().Keyring.ActiveAssertionKey("eu-west", "")
 				return now != nil && now.KID != first.KID && now.Verifies()
 			})
@@ -100,7 +101,7 @@ func TestRevokingQuarantinedControlNodeRevokesAllAssertionKeys(t *testing.T) {
 				return of
 			}
 
-			w.eventually("the control node is a member of every recipient group", func() bool { return len(groups()) > store.MaxOps })
+			waittest.Eventually(w.t, "the control node is a member of every recipient group", func() bool { return len(groups()) > store.MaxOps })
 			for _, name := range groups() {
 				if !w.opens(ctl, name) {
 					t.Fatalf("the control node cannot open the recipient group %s, want it to", name)
@@ -114,7 +115,7 @@ func TestRevokingQuarantinedControlNodeRevokesAllAssertionKeys(t *testing.T) {
 			_, err := w.Provision.QuarantineNode(txn.WithCaller(t.Context(), "admin/ana"),
 				&iapmeshv1.QuarantineNodeRequest{Node: "ctl-2", Reason: "odd"})
 			must.Do(t, err)
-			w.eventually("the quarantined node is a member of no recipient group", func() bool { return len(groups()) == 0 })
+			waittest.Eventually(w.t, "the quarantined node is a member of no recipient group", func() bool { return len(groups()) == 0 })
 
 			must.Do(t, revoke(w, secret.ID()))
 			if n := w.node(ctl); n.State != keyring.NodeRevoked {
@@ -126,7 +127,7 @@ func TestRevokingQuarantinedControlNodeRevokesAllAssertionKeys(t *testing.T) {
 						k.Region, k.State)
 				}
 			}
-			w.eventually("every region has a new active assertion key", func() bool {
+			waittest.Eventually(w.t, "every region has a new active assertion key", func() bool {
 				for i := range store.MaxOps {
 					if w.view().Keyring.ActiveAssertionKey(fmt.Sprintf("region-%d", i), "") == nil {
 						return false

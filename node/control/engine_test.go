@@ -14,6 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 func revokeUser(w *fixture, name string) error {
@@ -50,7 +51,7 @@ func TestMigratedStateHasEveryAcknowledgedWrite(t *testing.T) {
 			}
 		})
 	}
-	w.eventually("more than 20 revocations are committed", func() bool { return len(w.view().Keyring.Revocations["subject"]) > 20 })
+	waittest.Eventually(w.t, "more than 20 revocations are committed", func() bool { return len(w.view().Keyring.Revocations["subject"]) > 20 })
 
 	epoch, err := w.endWrites(false)
 	must.Do(t, err)

@@ -8,6 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 func TestRevocationReplacesKeysWithFutureTimestamps(t *testing.T) {
@@ -29,7 +30,7 @@ func TestRevocationReplacesKeysWithFutureTimestamps(t *testing.T) {
 
 			w.revokeNode(j)
 			version := func() uint32 { return w.view().Keyring.Groups[keyring.GroupProxies].Version }
-			w.eventually("the proxies' group has a new key", func() bool { return version() > group.Version })
+			waittest.Eventually(w.t, "the proxies' group has a new key", func() bool { return version() > group.Version })
 			w.settled()
 			if version() != group.Version+1 {
 				t.Errorf("group version = %d, was %d; want exactly one rotation", version(), group.Version)
@@ -60,7 +61,7 @@ func TestRevokingKeyAgainWithQuarantineEndsDepartureGracePeriod(t *testing.T) {
 
 			w.revokeKey(key.ID(), iapmeshv1.Cascade_CASCADE_QUARANTINE)
 			w.awaitRemoval(thief)
-			w.eventually("the earlier secrets are deleted, which ends the grace period", func() bool { return !w.hasEarlierSecrets() })
+			waittest.Eventually(w.t, "the earlier secrets are deleted, which ends the grace period", func() bool { return !w.hasEarlierSecrets() })
 		})
 	}
 }

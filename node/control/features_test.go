@@ -18,6 +18,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // nextRelease returns the feature table of an imaginary release in which zones, blocks and route selectors
@@ -43,7 +44,7 @@ func (w *fixture) runs(j *joiner, features []string) {
 	w.t.Helper()
 	w.clock.advance(time.Second)
 	w.Reports.Set(j.id(), &iapmeshv1.NodeReport{Features: features, Revision: state.RevisionProto(w.view().Revision)})
-	w.eventually("the node's record has the reported features", func() bool { return slices.Equal(w.node(j).Features, features) })
+	waittest.Eventually(w.t, "the node's record has the reported features", func() bool { return slices.Equal(w.node(j).Features, features) })
 }
 
 func (w *fixture) wantOutdated(what string, err error, features string, nodes ...string) {
@@ -133,7 +134,7 @@ func TestNodeLackingUsedFeatureIsRejectedOrQuarantined(t *testing.T) {
 	if report, _ := w.Reports.Get(proxy.id()); report.GetRevision() != nil {
 		t.Errorf("the downgraded node's acknowledgement of %v was accepted, want it ignored", report.GetRevision())
 	}
-	w.eventually("the downgraded node is quarantined", func() bool { return w.node(proxy).State == keyring.NodeQuarantined })
+	waittest.Eventually(w.t, "the downgraded node is quarantined", func() bool { return w.node(proxy).State == keyring.NodeQuarantined })
 	if warnings := w.Warnings(ctx, w.view()); !slices.ContainsFunc(warnings, func(a *iapmeshv1.Warning) bool {
 		return strings.Contains(a.Text, "node px is quarantined and lacks feature zones")
 	}) {
@@ -193,7 +194,7 @@ func TestLeaderLackingUsedFeatureRefusesWritesAndStepsDown(t *testing.T) {
 	if !fault.Is(err, fault.Unavailable) {
 		t.Errorf("Act on a leader that lacks a feature in use: got error %v, want Unavailable", err)
 	}
-	w.eventually("the leader has stepped down", func() bool { term, _ := w.Leading(); return term == 0 })
+	waittest.Eventually(w.t, "the leader has stepped down", func() bool { term, _ := w.Leading(); return term == 0 })
 }
 
 func TestLeaderPreservesUnknownFields(t *testing.T) {

@@ -18,6 +18,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // warningsOfKind returns the texts of a view's warnings of one kind.
@@ -32,7 +33,7 @@ func (w *fixture) warningsOfKind(v *state.View, kind iapmeshv1.WarningKind) (tex
 
 func (w *fixture) awaitWarningOfKind(kind iapmeshv1.WarningKind, want string) {
 	w.t.Helper()
-	w.eventually(kind.String()+" says: "+want, func() bool {
+	waittest.Eventually(w.t, kind.String()+" says: "+want, func() bool {
 		got := w.warningsOfKind(w.view(), kind)
 		return strings.Contains(got, want) && (got == "") == (want == "")
 	})
@@ -83,7 +84,7 @@ func TestSilentNodeWarningCountsDownToRemoval(t *testing.T) {
 	w.awaitWarningOfKind(silent, "node plant-1 in plant is not reporting and will be considered gone in 3 days")
 
 	must.Do(t, errOf2(w.Provision.Renew(t.Context(), away.id(), away.body.Csr)))
-	w.eventually("the warning about plant-1 is gone", func() bool {
+	waittest.Eventually(w.t, "the warning about plant-1 is gone", func() bool {
 		return !strings.Contains(w.warningsOfKind(w.view(), silent), "plant-1")
 	})
 }
@@ -145,7 +146,7 @@ func TestGossipFailureWarnsOnlyIfNodesShouldReachEachOther(t *testing.T) {
 		for range 5 {
 			report()
 		}
-		w.eventually(name, func() bool {
+		waittest.Eventually(w.t, name, func() bool {
 			got := report()
 			return strings.Contains(got, tc.want) && (got == "") == (tc.want == "")
 		})
@@ -166,7 +167,7 @@ func TestConfigReviewReturnsSameWarningsAsApply(t *testing.T) {
 {kind: Route, name: typo, hosts: [b.example.com], answer: {status: 200}, identity_providers: [okta],
  allow: [{groups: [okta/finanse]}]}`))
 	must.Do(t, err)
-	w.eventually("the routes are in force", func() bool { return w.view().Config.Route("typo") != nil })
+	waittest.Eventually(w.t, "the routes are in force", func() bool { return w.view().Config.Route("typo") != nil })
 
 	findings, unchecked := w.Review(t.Context(), w.view())
 	again := finding.Texts(findings)

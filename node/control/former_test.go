@@ -21,6 +21,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 	"github.com/iapmesh/iapmesh/testkit/must"
 	"github.com/iapmesh/iapmesh/testkit/tier"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // churn is a fixture for a mesh in which proxies keep joining and leaving.
@@ -298,7 +299,7 @@ func (a *autoscaling) day(departures int) {
 // sizes returns the bytes of a proxy's state, by kind of record, once the leader has cleaned up.
 func (a *autoscaling) sizes() (all int, byKind map[string]int) {
 	// The leader deletes the wraps of replaced keys at most once a second, and the test's clock stands still.
-	a.eventually("the unused wraps are deleted", func() bool {
+	waittest.Eventually(a.t, "the unused wraps are deleted", func() bool {
 		a.clock.advance(time.Second)
 		a.settled()
 		return len(a.view().UnusedWraps()) == 0

@@ -12,6 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // ring returns the gossip keys that the node can decrypt now, or nil if it cannot decrypt them.
@@ -38,7 +39,7 @@ func (w *fixture) ringIn(v *state.View, j *joiner) [][]byte {
 // itself, so the ring stays in it.
 func (w *fixture) eventuallyPhase(j *joiner, phase keyring.RingPhase, keys int, report bool) (ring [][]byte) {
 	w.t.Helper()
-	w.eventually("phase "+string(phase), func() bool {
+	waittest.Eventually(w.t, "phase "+string(phase), func() bool {
 		v := w.view()
 		ring = w.ringIn(v, j)
 		if v.Keyring.GossipRing.Phase == phase && len(ring) == keys {
@@ -67,7 +68,7 @@ func TestGossipKeyRotatesInPhasesAfterRevocation(t *testing.T) {
 	w.allNodesReport()
 	must.Do(t, errOf3(w.Provision.Revoke(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "web-1"})))
-	w.eventually("the revoked node can no longer open the gossip group", func() bool { return !w.opens(gone, keyring.GroupGossip) })
+	waittest.Eventually(w.t, "the revoked node can no longer open the gossip group", func() bool { return !w.opens(gone, keyring.GroupGossip) })
 	install := w.eventuallyPhase(stays, keyring.RingInstall, 2, false)
 	if !bytes.Equal(install[0], known[0]) || w.ring(gone) != nil {
 		t.Error("install phase: want the old key still first in the ring, and the revoked node unable to decrypt the ring")
@@ -89,7 +90,7 @@ func TestGossipKeyRotatesInPhasesAfterRevocation(t *testing.T) {
 	}
 
 	for _, action := range []string{"gossip.use", "gossip.remove", "group.remove-members"} {
-		w.eventually("the record of "+action,
+		waittest.Eventually(w.t, "the record of "+action,
 			func() bool { return len(w.auditLog.with(audit.KindRotation, "action", action)) > 0 })
 	}
 }
@@ -148,7 +149,7 @@ func TestGossipRotationWaitsOnlyForLiveNodes(t *testing.T) {
 		t.Fatalf("ring phase = %s, want install while a live node has not acknowledged it", phase)
 	}
 
-	w.eventually("the rotation has finished without the silent node", func() bool {
+	waittest.Eventually(w.t, "the rotation has finished without the silent node", func() bool {
 		w.allNodesReport(silent)
 		return w.view().Keyring.GossipRing.Phase == keyring.RingStable
 	})
@@ -165,7 +166,7 @@ func TestGossipKeyRotatesOnSchedule(t *testing.T) {
 	}
 
 	w.clock.advance(time.Hour)
-	w.eventually("the ring has only a new key", func() bool {
+	waittest.Eventually(w.t, "the ring has only a new key", func() bool {
 		w.allNodesReport()
 		got := w.ring(w.firstNode)
 		return len(got) == 1 && !bytes.Equal(got[0], first)

@@ -26,6 +26,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // inOneBatch queues the calls in order behind another batch, and returns their errors. Each call must use
@@ -49,7 +50,7 @@ func (w *fixture) inOneBatch(whileQueued func(), calls ...func() error) []error 
 	errs := make([]error, len(calls))
 	for i, call := range calls {
 		running.Go(func() { errs[i] = call() })
-		w.eventually("the call is queued", func() bool { return w.Queued() == i+1 })
+		waittest.Eventually(w.t, "the call is queued", func() bool { return w.Queued() == i+1 })
 	}
 	if whileQueued != nil {
 		whileQueued()

@@ -19,6 +19,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 const oneDay = 24 * time.Hour
@@ -40,7 +41,7 @@ func (w *fixture) jumpClock(d time.Duration) {
 // store.
 func (w *fixture) settledState() (all map[string]string) {
 	w.t.Helper()
-	w.eventually("the stored state has stopped changing", func() bool {
+	waittest.Eventually(w.t, "the stored state has stopped changing", func() bool {
 		before := all
 		w.allUpgradedNodesReport()
 		w.settled()
@@ -105,7 +106,7 @@ func TestUnconfirmedClockJumpChangesNoRecord(t *testing.T) {
 		fault.Denied, "expired")
 
 	w.clock.advance(nodeclock.Hold)
-	w.eventually("the leader has expired and rotated records after the new time was confirmed", func() bool {
+	waittest.Eventually(w.t, "the leader has expired and rotated records after the new time was confirmed", func() bool {
 		w.allUpgradedNodesReport()
 		k := w.view().Keyring
 		return w.key(key).State == keyring.KeyExpired && k.Revocations[keyring.RevokeSession]["early"] == nil &&

@@ -15,6 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/control/provision"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 func TestRotatedProvisioningKeyAdmitsNodesUntilGracePeriodEnds(t *testing.T) {
@@ -45,7 +46,7 @@ func TestRotatedProvisioningKeyAdmitsNodesUntilGracePeriodEnds(t *testing.T) {
 	w.joined(next, "by-successor", "eu-west")
 
 	w.clock.advance(time.Hour + 2*keyring.Skew)
-	w.eventually("the old key is retired", func() bool { return w.key(secret.ID()).State == keyring.KeyRetired })
+	waittest.Eventually(w.t, "the old key is retired", func() bool { return w.key(secret.ID()).State == keyring.KeyRetired })
 	_, err = w.Provision.Join(t.Context(), newJoiner(t, secret, "too-late", "eu-west").attempt())
 	wantKind(t, "after the grace", err, fault.Denied, "use its successor "+next.ID())
 	if w.node(old).State != keyring.NodeActive {
@@ -156,7 +157,7 @@ func TestRevokeKeyAppliesCascadeToNodes(t *testing.T) {
 
 			for _, group := range []string{keyring.GroupProxies, keyring.GroupGossip,
 				keyring.AssertionGroup("eu-west", "")} {
-				w.eventually(group+" under a new key", func() bool {
+				waittest.Eventually(w.t, group+" under a new key", func() bool {
 					return !w.opens(j, group) && w.opens(bystander, group) && w.opens(w.firstNode, group)
 				})
 			}
@@ -277,14 +278,14 @@ func TestControlNodeJoinsAllRecipientGroups(t *testing.T) {
 	}
 	for _, group := range []string{keyring.GroupProxies, keyring.AssertionGroup("us-east", ""),
 		keyring.AssertionGroup("eu-west", "")} {
-		w.eventually("membership in "+group, func() bool { return w.opens(j, group) })
+		waittest.Eventually(w.t, "membership in "+group, func() bool { return w.opens(j, group) })
 	}
 
 	// When the last proxy of a recipient group leaves, only the control nodes remain as members.
 	must.Do(t, errOf2(w.Provision.Leave(t.Context(), proxy.id())))
 	w.outlastDeparture(proxy)
 	slot := keyring.AssertionGroup("us-east", "")
-	w.eventually("only the control nodes can decrypt the region's assertion group",
+	waittest.Eventually(w.t, "only the control nodes can decrypt the region's assertion group",
 		func() bool { return !w.opens(proxy, slot) && w.opens(j, slot) && w.opens(w.firstNode, slot) })
 
 	back := w.joined(w.boot, "web-2", "us-east")
@@ -328,7 +329,7 @@ func TestSetSecretValidatesAndEncryptsForProxies(t *testing.T) {
 
 	must.Do(t, errOf3(w.Provision.Revoke(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "web-1"})))
-	w.eventually("the revoked proxy can no longer decrypt the proxies' group", func() bool { return !w.opens(proxy, keyring.GroupProxies) })
+	waittest.Eventually(w.t, "the revoked proxy can no longer decrypt the proxies' group", func() bool { return !w.opens(proxy, keyring.GroupProxies) })
 	if fresh, err := (seal.Member{Node: w.firstNode.id(), Key: w.firstNode.sealing}).Open(w.view().Keyring,
 		keyring.GroupProxies, keyring.SecretHandoff); err != nil || slices.Equal(fresh, own) {
 		t.Errorf("hand-off key after the revocation has %v bytes (error %v), want a key that differs from the one the revoked node knows",
@@ -378,23 +379,23 @@ func TestSessionKeyActivatesOnceAllLiveNodesAcknowledge(t *testing.T) {
 	}
 
 	w.allNodesReport(dead)
-	w.eventually("the new key is active although the dead node has not acknowledged it", func() bool {
+	waittest.Eventually(w.t, "the new key is active although the dead node has not acknowledged it", func() bool {
 		return w.view().Keyring.SigningKeys[kid].State == keyring.SigningActive &&
 			w.view().Keyring.SigningKeys[first.KID].State == keyring.SigningVerifyOnly
 	})
 	// The audit record is written after the commit, so wait for it.
-	w.eventually("the rotation has an audit record", func() bool { return len(w.auditLog.with(audit.KindRotation, "kid", kid)) > 0 })
+	waittest.Eventually(w.t, "the rotation has an audit record", func() bool { return len(w.auditLog.with(audit.KindRotation, "kid", kid)) > 0 })
 	if rs := w.auditLog.with(audit.KindRotation, "kid", kid); len(rs) != 1 || rs[0].Detail["to"] != "active" {
 		t.Errorf("rotation audit records = %+v, want one for the transition to active", rs)
 	}
 
-	w.eventually("the previous key is destroyed", func() bool {
+	waittest.Eventually(w.t, "the previous key is destroyed", func() bool {
 		w.clock.advance(keyring.Skew)
 		w.allNodesReport(dead)
 		return w.view().Keyring.SigningKeys[first.KID].State == keyring.SigningDestroyed
 	})
 	w.clock.advance(keyring.ForgetSigningKeys)
-	w.eventually("the record of the previous key is deleted",
+	waittest.Eventually(w.t, "the record of the previous key is deleted",
 		func() bool { return w.view().Keyring.SigningKeys[first.KID] == nil })
 }
 
@@ -415,12 +416,12 @@ func TestOldSessionKeyVerifiesUntilHolderSeesRotation(t *testing.T) {
 
 	w.allNodesReport() // every node acknowledges both new keys; one node is partitioned right afterwards
 	oldKeyState := func(j *joiner) keyring.SigningState { return w.view().Keyring.SigningKeys[old[j]].State }
-	w.eventually("both old keys are verify-only", func() bool {
+	waittest.Eventually(w.t, "both old keys are verify-only", func() bool {
 		return oldKeyState(connected) == keyring.SigningVerifyOnly &&
 			oldKeyState(partitioned) == keyring.SigningVerifyOnly
 	})
 
-	w.eventually("the old key of the connected node is destroyed", func() bool {
+	waittest.Eventually(w.t, "the old key of the connected node is destroyed", func() bool {
 		w.clock.advance(keyring.Skew)
 		w.allNodesReport(partitioned)
 		return oldKeyState(connected) == keyring.SigningDestroyed
@@ -434,7 +435,7 @@ func TestOldSessionKeyVerifiesUntilHolderSeesRotation(t *testing.T) {
 			oldKeyState(partitioned))
 	}
 
-	w.eventually("the old key of the reconnected node is destroyed", func() bool {
+	waittest.Eventually(w.t, "the old key of the reconnected node is destroyed", func() bool {
 		w.clock.advance(keyring.Skew)
 		w.allNodesReport()
 		return oldKeyState(partitioned) == keyring.SigningDestroyed
@@ -454,7 +455,7 @@ func TestAssertionKeyRotationWaitsForJWKSCacheThenDeletesOldKey(t *testing.T) {
 	}
 
 	var next *keyring.SigningKey
-	w.eventually("the next assertion key is announced", func() bool {
+	waittest.Eventually(w.t, "the next assertion key is announced", func() bool {
 		for _, k := range w.view().Keyring.SigningKeys {
 			if k.Kind == keyring.SigningAssertion && k.State == keyring.SigningAnnounced {
 				next = k
@@ -475,12 +476,12 @@ func TestAssertionKeyRotationWaitsForJWKSCacheThenDeletesOldKey(t *testing.T) {
 
 	w.clock.advance(2 * keyring.JWKSMaxAge)
 	w.allNodesReport()
-	w.eventually("the announced key is active",
+	waittest.Eventually(w.t, "the announced key is active",
 		func() bool { return w.view().Keyring.SigningKeys[next.KID].State == keyring.SigningActive })
 
 	w.clock.advance(keyring.AssertionTokenLife + keyring.Skew)
 	w.allNodesReport()
-	w.eventually("the first assertion key and its secret are destroyed", func() bool {
+	waittest.Eventually(w.t, "the first assertion key and its secret are destroyed", func() bool {
 		return w.view().Keyring.SigningKeys[first.KID].State == keyring.SigningDestroyed &&
 			w.view().Keyring.Secrets[secret] == nil
 	})
@@ -493,7 +494,7 @@ func TestAssertionKeyRotationWaitsForJWKSCacheThenDeletesOldKey(t *testing.T) {
 	wantKind(t, "of nowhere", err, fault.NotFound, "no active signing key")
 
 	w.clock.advance(25 * time.Hour) // keys also rotate because of their age
-	w.eventually("the daily rotation has started", func() bool {
+	waittest.Eventually(w.t, "the daily rotation has started", func() bool {
 		return w.view().Keyring.SigningKeys[next.KID].State != keyring.SigningActive || hasAnnouncedAssertionKey(w)
 	})
 }

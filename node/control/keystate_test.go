@@ -15,6 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 const controlKeyApprovalSettings = "kind: Settings\nname: mesh\nissuer: https://auth.example.com\nsign_in_host: " +
@@ -172,7 +173,7 @@ func TestPredecessorStaysActiveUntilSuccessorIsApproved(t *testing.T) {
 	w.joined(secret, "in-grace", "eu-west")
 	w.joined(next, "by-successor", "eu-west")
 	w.clock.advance(time.Hour + 2*keyring.Skew)
-	w.eventually("the old key is retired", func() bool { return w.key(secret.ID()).State == keyring.KeyRetired })
+	waittest.Eventually(w.t, "the old key is retired", func() bool { return w.key(secret.ID()).State == keyring.KeyRetired })
 
 	// A successor cannot be approved once its predecessor has been revoked, but it can still be revoked
 	// itself.
@@ -197,7 +198,7 @@ func TestUnreadableConfigBlocksIssuingControlKeys(t *testing.T) {
 		Hash: make([]byte, 32)}}}
 	at, err := w.engine.Commit(t.Context(), store.Txn{Puts: []store.Entry{state.PutManifest(m)}})
 	must.Do(t, err)
-	w.eventually("the view includes the broken manifest", func() bool { return !w.view().Revision.Before(at) })
+	waittest.Eventually(w.t, "the view includes the broken manifest", func() bool { return !w.view().Revision.Before(at) })
 
 	req := &iapmeshv1.IssueKeyRequest{PublicKey: public(newKey(t)), Name: "controls"}
 	grantsControl(req)

@@ -16,6 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 const leaveAfter = 2 * time.Minute
@@ -32,7 +33,7 @@ func (w *fixture) fleet(region string, count int) (key keyring.ProvisioningSecre
 
 func (w *fixture) waitLeftByRule(nodes ...*joiner) {
 	w.t.Helper()
-	w.eventually("the nodes have left because of leave_after", func() bool {
+	waittest.Eventually(w.t, "the nodes have left because of leave_after", func() bool {
 		return !slices.ContainsFunc(nodes, func(j *joiner) bool { return !w.node(j).LeftByRule() })
 	})
 }
@@ -65,7 +66,7 @@ func TestLeaveAfterStillAppliesAfterKeyRotation(t *testing.T) {
 	_, _, _, err = w.Provision.RotateKey(t.Context(), "admin/ana",
 		&iapmeshv1.RotateKeyRequest{Key: key.ID(), SuccessorPublicKey: next.PublicKey()})
 	must.Do(t, err)
-	w.eventually("the node is bound to the successor key", func() bool { return w.node(gone[0]).BoundKey == next.ID() })
+	waittest.Eventually(w.t, "the node is bound to the successor key", func() bool { return w.node(gone[0]).BoundKey == next.ID() })
 
 	w.reportFor(leaveAfter-time.Second, gone...)
 	w.wantStillTrusted("a second before", nodes...)

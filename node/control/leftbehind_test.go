@@ -11,6 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // An attacker who joins with a stolen key may leave before being detected, and still holds the node's
@@ -114,7 +115,7 @@ func TestUnconfirmedNodeSessionKeyIsRevokedOnDeparture(t *testing.T) {
 	must.Do(t, errOf2(w.Provision.Leave(t.Context(), left.id())))
 
 	w.clock.advance(keyring.UnconfirmedAfter)
-	w.eventually("the unconfirmed node has left", func() bool { return w.node(never).State == keyring.NodeLeft })
+	waittest.Eventually(w.t, "the unconfirmed node has left", func() bool { return w.node(never).State == keyring.NodeLeft })
 
 	for j, want := range map[*joiner]keyring.SigningState{never: keyring.SigningRevoked,
 		left: keyring.SigningVerifyOnly} {

@@ -17,6 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // reportsSessions makes a node report how many sessions it has seen from each issuing node.
@@ -135,7 +136,7 @@ func TestLastSeenFollowsJoinReportAndRenewal(t *testing.T) {
 		}, "2m0s"},
 	} {
 		step.do()
-		w.eventually(step.name+": "+step.want, func() bool { return seen() == step.want })
+		waittest.Eventually(w.t, step.name+": "+step.want, func() bool { return seen() == step.want })
 	}
 }
 
@@ -166,7 +167,7 @@ func TestRevocationPreviewShowsBlastRadius(t *testing.T) {
 	bystander, j := w.joined(w.boot, "bystander", "eu-west"), w.joined(secret, "web-1", "us-east")
 	w.allNodesReport()
 	w.reportsSessions(w.firstNode, mintedBy(j, 2), mintedBy(bystander, 1))
-	w.eventually("us-east has an assertion key",
+	waittest.Eventually(w.t, "us-east has an assertion key",
 		func() bool { return w.view().Keyring.ActiveAssertionKey("us-east", "") != nil })
 
 	for cascade, want := range map[iapmeshv1.Cascade]string{
@@ -269,7 +270,7 @@ func TestRevocationPreviewReportsQuorumLoss(t *testing.T) {
 	for _, name := range []string{"control-2", "control-3"} {
 		j := w.joined(secret, name, "us-east", iapmeshv1.Role_ROLE_CONTROL)
 		// Wait until the leader's view has the node; otherwise the leader would remove the voter again.
-		w.eventually("the node is a Raft member", func() bool { member, _ := voters.votes(j); return member })
+		waittest.Eventually(w.t, "the node is a Raft member", func() bool { member, _ := voters.votes(j); return member })
 		must.Do(t, voters.AddVoter(t.Context(), j.id(), ""))
 	}
 

@@ -8,6 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 func TestBeforeVoteReturnsLastReportedLogPosition(t *testing.T) {
@@ -24,7 +25,7 @@ func TestBeforeVoteReturnsLastReportedLogPosition(t *testing.T) {
 			LogReached: 70})
 	}
 	before := &iapmeshv1.BeforeVoteResponse{}
-	w.eventually("the leader has stored the control node's log position", func() bool {
+	waittest.Eventually(w.t, "the leader has stored the control node's log position", func() bool {
 		before, err = w.server(callerIs(second), fault.New(fault.Unavailable, "no quorum")).BeforeVote(t.Context(),
 			&iapmeshv1.BeforeVoteRequest{LogEnd: 69})
 		must.Do(t, err)

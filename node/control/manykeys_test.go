@@ -9,6 +9,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 	"github.com/iapmesh/iapmesh/testkit/must"
 	"github.com/iapmesh/iapmesh/testkit/tier"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // An attacker who controls a node could announce so many session keys that one commit cannot revoke them
@@ -37,7 +38,7 @@ func TestNodeWithManySessionKeysIsRevokedImmediately(t *testing.T) {
 	for _, j := range []*joiner{stolen, held} {
 		for n, _ := countValidKeys(j); n < keyring.MaxSessionKeys; n, _ = countValidKeys(j) {
 			must.Do(t, announce(j))
-			w.eventually("the announced key is active", func() bool {
+			waittest.Eventually(w.t, "the announced key is active", func() bool {
 				w.allNodesReport()
 				_, announced := countValidKeys(j)
 				return !announced
@@ -56,7 +57,7 @@ func TestNodeWithManySessionKeysIsRevokedImmediately(t *testing.T) {
 		t.Fatalf("node states = %s and %s, want revoked and quarantined", w.node(stolen).State, w.node(held).State)
 	}
 	for _, j := range []*joiner{stolen, held} {
-		w.eventually("none of the node's session keys verifies", func() bool { n, _ := countValidKeys(j); return n == 0 })
+		waittest.Eventually(w.t, "none of the node's session keys verifies", func() bool { n, _ := countValidKeys(j); return n == 0 })
 	}
 
 	_, err = w.Provision.ReleaseNode(txn.WithCaller(t.Context(), "admin/ana"),
@@ -89,7 +90,7 @@ func TestCascadeRevokesNodesWithManySessionKeys(t *testing.T) {
 						&iapmeshv1.AnnounceSigningKeyRequest{PublicKey: public(next), Proof: sign(next, j.id())})
 					must.Do(t, err)
 				}
-				w.eventually("all announced keys are active", func() bool {
+				waittest.Eventually(w.t, "all announced keys are active", func() bool {
 					w.allNodesReport()
 					for _, j := range under {
 						for _, k := range w.view().Keyring.SigningKeysOf(j.id()) {
@@ -111,7 +112,7 @@ func TestCascadeRevokesNodesWithManySessionKeys(t *testing.T) {
 					t.Errorf("state of node %s = %s, want %v", j.body.Name, got, wantState)
 				}
 			}
-			w.eventually("none of the nodes' session keys verifies", func() bool {
+			waittest.Eventually(w.t, "none of the nodes' session keys verifies", func() bool {
 				for _, j := range under {
 					for _, k := range w.view().Keyring.SigningKeysOf(j.id()) {
 						if k.Verifies() {

@@ -21,6 +21,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 	"github.com/iapmesh/iapmesh/testkit/must"
 	"github.com/iapmesh/iapmesh/testkit/tier"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // appSecrets returns count secrets. Most are the size of a token; every fourth is as large as a client
@@ -120,12 +121,12 @@ func (w *fixture) revokeNode(j *joiner) {
 
 func (w *fixture) awaitNewKey(without *joiner) {
 	w.t.Helper()
-	w.eventually("the proxies' group has a key that the removed node cannot decrypt", func() bool { return !w.opens(without, keyring.GroupProxies) })
+	waittest.Eventually(w.t, "the proxies' group has a key that the removed node cannot decrypt", func() bool { return !w.opens(without, keyring.GroupProxies) })
 }
 
 func (w *fixture) awaitReencryption(group string) {
 	w.t.Helper()
-	w.eventually("the group's earlier keys are deleted",
+	waittest.Eventually(w.t, "the group's earlier keys are deleted",
 		func() bool { return len(w.view().Keyring.Groups[group].EarlierKeys) == 0 })
 }
 
@@ -152,7 +153,7 @@ func TestTwoThousandSecretsStayReadableDuringRevocations(t *testing.T) {
 	w.runs(w.firstNode, feature.All().Names())
 	first, next, stays := w.joinedUpgraded("web-1"), w.joinedUpgraded("web-2"), w.joinedUpgraded("web-3")
 	successor := w.joinedUpgraded("ctl-2", iapmeshv1.Role_ROLE_CONTROL)
-	w.eventually("ctl-2 is a member of the proxies' group", func() bool { return w.opens(successor, keyring.GroupProxies) })
+	waittest.Eventually(w.t, "ctl-2 is a member of the proxies' group", func() bool { return w.opens(successor, keyring.GroupProxies) })
 
 	values := appSecrets("app-", secrets.MaxSecrets-1)
 	w.fill(keyring.GroupProxies, values)
@@ -253,7 +254,7 @@ func TestUndecryptableCertificatesDoNotBlockReadiness(t *testing.T) {
 	t.Parallel()
 	w := newFixture(t)
 	stop := w.lead(w.Controller)
-	w.eventually("the first node can decrypt the proxies' group", func() bool { return w.opens(w.firstNode, keyring.GroupProxies) })
+	waittest.Eventually(w.t, "the first node can decrypt the proxies' group", func() bool { return w.opens(w.firstNode, keyring.GroupProxies) })
 
 	files := map[string][]byte{}
 	for i := range 150 {
@@ -272,7 +273,7 @@ func TestUndecryptableCertificatesDoNotBlockReadiness(t *testing.T) {
 	must.Do(t, secrets.Check(w.view().Keyring, w.Secrets.Member))
 
 	defer w.lead(w.Controller)()
-	w.eventually("the certificates that cannot be decrypted are deleted", func() bool {
+	waittest.Eventually(w.t, "the certificates that cannot be decrypted are deleted", func() bool {
 		return w.view().Keyring.Secrets[group.Name+"/"+acmeSitePath(149)+".key"] == nil
 	})
 }
@@ -309,7 +310,7 @@ func TestRevocationReencryptsManyCertificates(t *testing.T) {
 	w.wantReadable("in the middle", old, files)
 
 	release()
-	w.eventually("the control group has a key that the revoked node cannot decrypt", func() bool { return !w.opens(revoked, keyring.GroupControl) })
+	waittest.Eventually(w.t, "the control group has a key that the revoked node cannot decrypt", func() bool { return !w.opens(revoked, keyring.GroupControl) })
 	w.awaitReencryption(keyring.GroupProxies)
 	w.awaitReencryption(keyring.GroupControl)
 

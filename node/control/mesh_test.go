@@ -21,6 +21,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // server returns a MeshService that identifies its caller with the given function. Its quorum checks return
@@ -121,7 +122,7 @@ func (r *reportStream) Recv() (*iapmeshv1.ReportRequest, error) {
 func TestOnlyLeaderAcceptsReports(t *testing.T) {
 	t.Parallel()
 	w := newFixture(t)
-	w.eventually("the first view is loaded", func() bool { return w.view() != nil })
+	waittest.Eventually(w.t, "the first view is loaded", func() bool { return w.view() != nil })
 	report := func() *reportStream {
 		return &reportStream{ctx: t.Context(), in: []*iapmeshv1.ReportRequest{{Nonce: 7,
 			Report: &iapmeshv1.NodeReport{Revision: state.RevisionProto(w.view().Revision)}}}}

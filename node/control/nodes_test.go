@@ -17,6 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // rotate rotates a key and returns the ID of its successor.
@@ -46,7 +47,7 @@ func (w *fixture) rebind(j *joiner, key string) error {
 // awaitBound waits until a node is bound to a key.
 func (w *fixture) awaitBound(j *joiner, key string) {
 	w.t.Helper()
-	w.eventually("binding to key "+key, func() bool { return w.node(j).BoundKey == key })
+	waittest.Eventually(w.t, "binding to key "+key, func() bool { return w.node(j).BoundKey == key })
 }
 
 func TestNodesAreReboundToSuccessorKey(t *testing.T) {
@@ -65,7 +66,7 @@ func TestNodesAreReboundToSuccessorKey(t *testing.T) {
 	if have := w.view().Keyring.CountActive(third, ""); have != 2 {
 		t.Errorf("active nodes under the newest key = %d, want 2", have)
 	}
-	w.eventually("the audit log records the rebinding of both nodes", func() bool {
+	waittest.Eventually(w.t, "the audit log records the rebinding of both nodes", func() bool {
 		steps := 0
 		for _, r := range w.auditLog.with(audit.KindRotation, "to", third) {
 			steps += len(strings.Fields(r.Detail["nodes"]))
@@ -138,7 +139,7 @@ func TestQuarantinedNodeLosesKeysUntilReleased(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	a := w.joined(w.boot, "a", "us-east")
-	w.eventually("the node has the proxies' group key", func() bool { return w.opens(a, keyring.GroupProxies) })
+	waittest.Eventually(w.t, "the node has the proxies' group key", func() bool { return w.opens(a, keyring.GroupProxies) })
 
 	_, err := w.Provision.QuarantineNode(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.QuarantineNodeRequest{Node: "a", Reason: "odd"})
@@ -151,7 +152,7 @@ func TestQuarantinedNodeLosesKeysUntilReleased(t *testing.T) {
 			t.Errorf("session key of the quarantined node is %s, want revoked", k.State)
 		}
 	}
-	w.eventually("the quarantined node can no longer decrypt the proxies' and gossip groups",
+	waittest.Eventually(w.t, "the quarantined node can no longer decrypt the proxies' and gossip groups",
 		func() bool { return !w.opens(a, keyring.GroupProxies) && !w.opens(a, keyring.GroupGossip) })
 
 	if _, err := w.Provision.QuarantineNode(txn.WithCaller(t.Context(), "admin/ana"),
@@ -166,7 +167,7 @@ func TestQuarantinedNodeLosesKeysUntilReleased(t *testing.T) {
 	_, err = w.Provision.ReleaseNode(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.ReleaseNodeRequest{Node: a.id(), Reason: "examined"})
 	must.Do(t, err)
-	w.eventually("the released node is a member of its recipient groups again", func() bool {
+	waittest.Eventually(w.t, "the released node is a member of its recipient groups again", func() bool {
 		return w.opens(a, keyring.GroupProxies) && w.opens(a, keyring.AssertionGroup("us-east", ""))
 	})
 
@@ -219,12 +220,12 @@ func TestSilentNodeFreesMaxActiveSlotButItsTokensStayValid(t *testing.T) {
 	}
 
 	w.pass(time.Minute, a)
-	w.eventually("the silent node has expired", func() bool { return w.node(a).State == keyring.NodeExpired })
+	waittest.Eventually(w.t, "the silent node has expired", func() bool { return w.node(a).State == keyring.NodeExpired })
 	_, err = w.Provision.Join(t.Context(), newJoiner(t, key, "early", "us-east").attempt())
 	wantKind(t, "its place while it is expired", err, fault.Exhausted, "max_active")
 
 	w.pass(6*24*time.Hour, a)
-	w.eventually("the silent node has left", func() bool { return w.node(a).State == keyring.NodeLeft })
+	waittest.Eventually(w.t, "the silent node has left", func() bool { return w.node(a).State == keyring.NodeLeft })
 	if n := w.node(stays); n.State != keyring.NodeActive {
 		t.Errorf("state of the node that keeps reporting = %s, want active", n.State)
 	}
@@ -254,7 +255,7 @@ func TestManyReturningExpiredNodesRaiseWarning(t *testing.T) {
 		away = append(away, w.joined(key, fmt.Sprint("n", i), "us-east"))
 	}
 	w.clock.advance(keyring.ExpireAfter)
-	w.eventually("all silent nodes have expired", func() bool {
+	waittest.Eventually(w.t, "all silent nodes have expired", func() bool {
 		return !slices.ContainsFunc(away, func(j *joiner) bool { return w.node(j).State != keyring.NodeExpired })
 	})
 
@@ -302,7 +303,7 @@ func TestManyReturningExpiredNodesRaiseWarning(t *testing.T) {
 	if !warned() {
 		t.Error("got no returned-nodes warning after 21 nodes, want one")
 	}
-	w.eventually("the audit log records the return of all 21 nodes",
+	waittest.Eventually(w.t, "the audit log records the return of all 21 nodes",
 		func() bool { return len(w.auditLog.with(audit.KindAdmin, "action", "node.recover")) == 21 })
 
 	w.clock.advance(time.Hour)
@@ -326,7 +327,7 @@ func TestNodeWithRouteSelectorDecryptsOnlyOwnGroup(t *testing.T) {
 		keyring.AssertionGroup("eu-west", ""), keyring.GroupControl,
 	}
 
-	w.eventually("each node has the group keys for its audiences", func() bool {
+	waittest.Eventually(w.t, "each node has the group keys for its audiences", func() bool {
 		return w.opens(narrow, own) && w.opens(other, foreign[1]) && w.opens(wide, foreign[0]) &&
 			w.opens(w.firstNode, foreign[2])
 	})

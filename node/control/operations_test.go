@@ -21,6 +21,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 const (
@@ -510,7 +511,7 @@ func TestLeaderFinishesForcedRotationOfSSHCAs(t *testing.T) {
 			&iapmeshv1.RotateSSHCARequest{Force: true}))
 	})
 
-	w.eventually("all old SSH CAs are revoked", func() bool {
+	waittest.Eventually(w.t, "all old SSH CAs are revoked", func() bool {
 		return !slices.ContainsFunc(old, func(k *keyring.SigningKey) bool {
 			return w.view().Keyring.SigningKeys[k.KID].Verifies()
 		})
@@ -583,7 +584,7 @@ func TestLeaderEndsMembershipsOfRevokedApprover(t *testing.T) {
 		return errOf3(w.Provision.Revoke(t.Context(), "admin/ana", &iapmeshv1.RevokeRequest{
 			Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_USER, Value: "okta/bob", EndApproved: true}))
 	})
-	w.eventually("the audit log records that the membership was withdrawn", func() bool {
+	waittest.Eventually(w.t, "the audit log records that the membership was withdrawn", func() bool {
 		return slices.Contains(w.steps(id), "access.withdraw admin/ana one of its approvers, okta/bob, was revoked")
 	})
 	w.wantMemberFor("after the revocation of her approver", 0)

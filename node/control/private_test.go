@@ -19,6 +19,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/control"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 const plantGroup = "assert/plant/echo"
@@ -188,7 +189,7 @@ func TestRevokingPrivateNodeRotatesOnlyItsOwnGroup(t *testing.T) {
 	known := affinity()
 
 	w.revokeNode(stolen)
-	w.eventually("the private node's group has a new key", func() bool { return !w.opens(stolen, plantGroup) })
+	waittest.Eventually(w.t, "the private node's group has a new key", func() bool { return !w.opens(stolen, plantGroup) })
 	must.Do(t, w.Secrets.ReconcileGroups(t.Context(), w.view()))
 
 	for name, group := range w.view().Keyring.Groups {

@@ -14,6 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/control"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 const provider = `
@@ -132,7 +133,7 @@ name: corp
 saml: {metadata_url: "https://sso.example.com/metadata"}
 `)
 	must.Do(t, errOf2(w.Apply(t.Context(), "admin/ana", corp)))
-	w.eventually("a key for SAML", hasSAMLKey)
+	waittest.Eventually(w.t, "a key for SAML", hasSAMLKey)
 	made := w.secret(web, keyring.SecretSAML)
 	if _, err := tls.X509KeyPair(made, made); err != nil {
 		t.Errorf("the generated SAML secret is not a valid key pair: %v", err)

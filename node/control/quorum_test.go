@@ -11,6 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // A dead voter keeps its node record for a day. During that time it must not count towards the quorum that
@@ -28,7 +29,7 @@ func TestSilentVoterDoesNotCountTowardsRemainingQuorum(t *testing.T) {
 	lives, dies := w.joined(key, "lives", "us-east", iapmeshv1.Role_ROLE_CONTROL), w.joined(w.boot, "dies",
 		"ap-south", iapmeshv1.Role_ROLE_CONTROL)
 	for _, j := range []*joiner{lives, dies} {
-		w.eventually("the node is a Raft member", func() bool { member, _ := e.votes(j); return member })
+		waittest.Eventually(w.t, "the node is a Raft member", func() bool { member, _ := e.votes(j); return member })
 		must.Do(t, e.set(j.id(), "127.0.0.1:9", true))
 	}
 
@@ -78,13 +79,13 @@ func TestSilentVoterDoesNotCountTowardsRemainingQuorum(t *testing.T) {
 	_, err = w.Provision.RemoveNode(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.RemoveNodeRequest{Node: "dies", Reason: "scrapped"})
 	must.Do(t, err)
-	w.eventually("the silent voter is removed from Raft", func() bool { member, _ := e.votes(dies); return !member })
+	waittest.Eventually(w.t, "the silent voter is removed from Raft", func() bool { member, _ := e.votes(dies); return !member })
 	wantKind(t, "one of two", attempts["revoke"](), fault.Unavailable, "two voters until one is demoted")
 
 	back := w.joined(w.boot, "back", "ap-south", iapmeshv1.Role_ROLE_CONTROL)
-	w.eventually("the replacement node is a Raft member", func() bool { member, _ := e.votes(back); return member })
+	waittest.Eventually(w.t, "the replacement node is a Raft member", func() bool { member, _ := e.votes(back); return member })
 	must.Do(t, e.set(back.id(), "127.0.0.1:9", true))
 	w.allNodesReport()
 	must.Do(t, attempts["revoke"]())
-	w.eventually("the revoked node is removed from Raft", func() bool { member, _ := e.votes(lives); return !member })
+	waittest.Eventually(w.t, "the revoked node is removed from Raft", func() bool { member, _ := e.votes(lives); return !member })
 }

@@ -16,6 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/control/secrets"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 const usGroup = "assert/us-east/_"
@@ -124,7 +125,7 @@ func TestRegionSecretIsReadableOnlyInItsRegion(t *testing.T) {
 		t.Errorf("Revoke lists %d region secrets to replace, want 201, starting with orders in us-east", len(s))
 	}
 
-	w.eventually("all secrets are re-encrypted with a new key", func() bool { return w.openedBy(stolen) == 0 })
+	waittest.Eventually(w.t, "all secrets are re-encrypted with a new key", func() bool { return w.openedBy(stolen) == 0 })
 	next := w.proxyIn("us-east", "us-2")
 	if got := w.reads(next, "orders"); got != "token" || w.reads(us, "orders") != "" {
 		t.Errorf("the new proxy reads %q, want \"token\", and nothing for the revoked proxy", got)
@@ -184,7 +185,7 @@ func TestSharedSecretCanBeMovedToRegionOfItsUpstream(t *testing.T) {
 	must.Do(t, errOf2(w.Secrets.RotateRecipientGroup(t.Context(), "admin/ana", usGroup)))
 	must.Do(t, errOf3(w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))))
 	w.confirm()
-	w.eventually("the us-east proxy can read the restored secret", func() bool { return w.reads(us, "lost") == "saved" })
+	waittest.Eventually(w.t, "the us-east proxy can read the restored secret", func() bool { return w.reads(us, "lost") == "saved" })
 
 	must.Do(t, errOf3(w.Restores.Restore(t.Context(), "admin/ana", w.signed(shared))))
 	if w.view().Keyring.Secrets[keyring.GroupProxies+"/"+keyring.UserSecret("orders")] != nil ||

@@ -15,6 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // witnessReport sends a report in which a node lists the removed proxies that it hears from.
@@ -69,7 +70,7 @@ func TestStopConfirmationSurvivesLeaderChange(t *testing.T) {
 				t.Errorf("the leader responded after %v, before it committed the confirmation", took)
 			}
 
-			w.eventually("the confirmation is committed", func() bool { return w.node(exited).HasStopped() })
+			waittest.Eventually(w.t, "the confirmation is committed", func() bool { return w.node(exited).HasStopped() })
 			w.replaceLeader(stop)
 			w.wantUnconfirmed("under the next leader", "silent")
 
@@ -86,7 +87,7 @@ func TestProxyStopConfirmationDoesNotCarryOverToNextQuarantine(t *testing.T) {
 	proxy := w.joined(w.boot, "proxy", "eu-west")
 	stopInQuarantine := func() {
 		w.confirmStop(proxy)
-		w.eventually("the confirmation is committed", func() bool { return w.node(proxy).HasStopped() })
+		waittest.Eventually(w.t, "the confirmation is committed", func() bool { return w.node(proxy).HasStopped() })
 		w.wantUnconfirmed("after the confirmation")
 	}
 
@@ -96,7 +97,7 @@ func TestProxyStopConfirmationDoesNotCarryOverToNextQuarantine(t *testing.T) {
 	w.wantUnconfirmed("after the proxy says that it serves", "proxy")
 
 	w.clock.advance(time.Second)
-	w.eventually("the node is released", func() bool {
+	waittest.Eventually(w.t, "the node is released", func() bool {
 		_, err := w.Provision.ReleaseNode(t.Context(), &iapmeshv1.ReleaseNodeRequest{Node: proxy.id(), Reason: "ok"})
 		return err == nil
 	})
@@ -118,7 +119,7 @@ func TestRestoreClearsStopConfirmationOfQuarantinedProxy(t *testing.T) {
 	w.revokeNode(revoked)
 	for _, j := range []*joiner{quarantined, revoked} {
 		w.confirmStop(j)
-		w.eventually("the confirmation is committed", func() bool { return w.node(j).HasStopped() })
+		waittest.Eventually(w.t, "the confirmation is committed", func() bool { return w.node(j).HasStopped() })
 	}
 
 	w.mustRestore(w.signed(w.saved()))
@@ -139,7 +140,7 @@ func TestOnlyControlNodesRelayStopConfirmations(t *testing.T) {
 	w.wantUnconfirmed("after a proxy's report", "exited")
 
 	w.witnessReport(w.firstNode, relayed)
-	w.eventually("the confirmation is committed", func() bool { return w.node(exited).HasStopped() })
+	waittest.Eventually(w.t, "the confirmation is committed", func() bool { return w.node(exited).HasStopped() })
 	if n := w.node(proxy); !n.UnconfirmedUntil.IsZero() {
 		t.Errorf("the trusted proxy has unconfirmed_until = %v, want none", n.UnconfirmedUntil)
 	}
@@ -171,7 +172,7 @@ func TestStopConfirmationsOfLargeCascadeShareCommits(t *testing.T) {
 	for _, id := range ids {
 		w.HearStatus(w.view().Keyring.Nodes[id], true)
 	}
-	w.eventually("all confirmations are committed", func() bool {
+	waittest.Eventually(w.t, "all confirmations are committed", func() bool {
 		return !slices.ContainsFunc(ids, func(id string) bool { return !w.view().Keyring.Nodes[id].HasStopped() })
 	})
 

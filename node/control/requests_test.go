@@ -23,6 +23,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 const (
@@ -197,7 +198,7 @@ func TestAccessRequestGrantsTemporaryMembershipOnceApproved(t *testing.T) {
 	wantKind(t, "after a day", w.answer("bob", late, refuse), fault.Conflict, "has ended")
 
 	w.run(w.service.Run)
-	w.eventually("the requests that ended a day ago are deleted", func() bool { return len(w.view().AccessRequests()) == 1 })
+	waittest.Eventually(w.t, "the requests that ended a day ago are deleted", func() bool { return len(w.view().AccessRequests()) == 1 })
 }
 
 func TestInvalidOrUnauthorizedAccessRequestsAndApprovalsAreRejected(t *testing.T) {
@@ -321,7 +322,7 @@ func TestUserCannotSuppressSelfApprovalAlert(t *testing.T) {
 	must.Do(t, errOf3(w.Provision.Revoke(t.Context(), "okta",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_USER, Value: "okta/ana"})))
 	w.run(w.service.Run)
-	w.eventually("the audit log records the end of the membership", func() bool { return len(w.steps(id)) == 3 })
+	waittest.Eventually(w.t, "the audit log records the end of the membership", func() bool { return len(w.steps(id)) == 3 })
 	w.wantMemberFor("after the revocation", 0)
 	if warnings := grants.Warnings(w.view()); len(warnings) != 1 {
 		t.Errorf("warnings after the revocation = %v, want the self-approval warning to remain", warnings)
@@ -375,7 +376,7 @@ func TestMembershipEndsAfterRevocationRestoreOrGroupDeletion(t *testing.T) {
 			w.wantMemberFor("before the leader has deleted it", 0)
 
 			w.run(w.service.Run)
-			w.eventually("the audit log records the end of the membership", func() bool { return len(w.steps(id)) == 3 })
+			waittest.Eventually(w.t, "the audit log records the end of the membership", func() bool { return len(w.steps(id)) == 3 })
 			if step := w.steps(id)[2]; !strings.HasPrefix(step, "access.end leader") || !strings.Contains(step, why) ||
 				w.view().HasAccessRequests() {
 				t.Errorf("last audit record = %q, request still stored = %t; want access.end by the leader with reason %v, and the request deleted",

@@ -19,6 +19,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // saved takes a snapshot and returns it as restore input, together with its decryption key.
@@ -28,7 +29,7 @@ func (w *fixture) saved() restore.Input {
 	must.Do(w.t, err)
 	var header *iapmeshv1.SnapshotHeader
 	var entries []store.Entry
-	w.eventually("a snapshot is saved", func() bool { // Save can fail while a recipient group is being updated
+	waittest.Eventually(w.t, "a snapshot is saved", func() bool { // Save can fail while a recipient group is being updated
 		header, entries, err = w.Restores.Save(w.t.Context(), "admin/ana", opening.PublicKey())
 		return err == nil
 	})
@@ -287,7 +288,7 @@ func TestRestoreBringsBackConfigurationAndSecrets(t *testing.T) {
 	_, _, err = w.Provision.Revoke(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "px"})
 	must.Do(t, err)
-	w.eventually("the revoked proxy is removed from the proxies' group",
+	waittest.Eventually(w.t, "the revoked proxy is removed from the proxies' group",
 		func() bool { return !seal.IsMember(*w.view().Keyring.Groups[keyring.GroupProxies], proxy.id()) })
 	_, err = w.engine.Store.Commit(context.Background(),
 		store.Txn{Deletes: []string{state.SecretPath(keyring.GroupProxies, keyring.UserSecret("lost"))}})

@@ -30,6 +30,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 	v1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // retryingClient makes unary calls with a request ID, through the interceptor for administrators.
@@ -292,5 +293,5 @@ func TestIdempotencyReceiptsHideRequestDataAndExpire(t *testing.T) {
 		w.pass(20 * time.Minute)
 		w.settled()
 	}
-	w.eventually("the receipt is deleted", func() bool { return len(w.receipts()) == 0 })
+	waittest.Eventually(w.t, "the receipt is deleted", func() bool { return len(w.receipts()) == 0 })
 }

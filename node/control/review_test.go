@@ -16,6 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 func TestApplyDetectsLikelyMistakesInNames(t *testing.T) {
@@ -58,7 +59,7 @@ func TestOnlyOwnersCanReadStoredPrivateKey(t *testing.T) {
 	must.Do(t, errOf2(w.engine.Commit(t.Context(), store.Txn{Puts: []store.Entry{state.PutBlob(hash, r),
 		state.PutManifest(&iapmeshv1.Manifest{
 			Entries: []*iapmeshv1.ManifestEntry{{Kind: r.Kind, Name: r.Name, Hash: hash[:]}}})}})))
-	w.eventually("the route is in force", func() bool { return w.view().Config.Route("r") != nil })
+	waittest.Eventually(w.t, "the route is in force", func() bool { return w.view().Config.Route("r") != nil })
 
 	for role, sees := range map[keyring.AdminRole]bool{keyring.Viewer: false, keyring.Operator: false,
 		keyring.Owner: true} {

@@ -11,6 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 func sign(key []byte, node string) []byte {
@@ -67,7 +68,7 @@ func TestRevokeEndsExistingSessionsAndBlockLastsUntilLifted(t *testing.T) {
 	_, err = w.revoke(session, "sid-1", false)
 	must.Do(t, err)
 	w.clock.advance(keyring.MaxSession + 2*keyring.Skew)
-	w.eventually("the session revocation is pruned",
+	waittest.Eventually(w.t, "the session revocation is pruned",
 		func() bool { return ring().Revocations[keyring.RevokeSession]["sid-1"] == nil })
 	if ring().BlockOf(withSubject("okta/ana")) == nil {
 		t.Error("the block was pruned along with the session revocation, want it kept")

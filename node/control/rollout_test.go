@@ -16,6 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // reportsRevision makes a node report that it serves the given revision.
@@ -76,7 +77,7 @@ func TestRolloutCompletesWhenLastNodeReports(t *testing.T) {
 	w.reportsRevision(silent, w.view().Revision)
 	must.Do(t, <-everywhere)
 	records := func() []*audit.Record { return w.auditLog.with(audit.KindRevocation, "of", "revoke.user") }
-	w.eventually("the audit log records that the change is in force", func() bool { return len(records()) == 1 })
+	waittest.Eventually(w.t, "the audit log records that the change is in force", func() bool { return len(records()) == 1 })
 	if d := records()[0].Detail; d["revision"] != at.String() || d["after"] != "1h0m0s" || d["nodes"] != "3" {
 		t.Errorf("audit record details = %v, want the change's revision, after=1h0m0s and nodes=3", d)
 	}
@@ -172,7 +173,7 @@ func TestStuckNodeDelaysCARotationForTwoMinutes(t *testing.T) {
 		w.allNodesReport(stuck)
 		w.reportsRevision(stuck, old.Revision)
 	}
-	w.eventually("the new CA is active", func() bool { return state() == keyring.AuthorityActive })
+	waittest.Eventually(w.t, "the new CA is active", func() bool { return state() == keyring.AuthorityActive })
 
 	status, err := w.Status(t.Context())
 	must.Do(t, err)
@@ -208,7 +209,7 @@ func TestForcedCARotationDoesNotWaitForNodes(t *testing.T) {
 	if forced != serial {
 		t.Errorf("the forced rotation returned CA %s, want the already prepared CA %s", forced, serial)
 	}
-	w.eventually("the new CA is active", func() bool {
+	waittest.Eventually(w.t, "the new CA is active", func() bool {
 		return w.view().Keyring.Authorities[serial].State == keyring.AuthorityActive
 	})
 }

@@ -20,6 +20,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // scheduled issues a key that the first node rotates every week.
@@ -167,7 +168,7 @@ func TestProposedKeyIsRevokedWhenItsRotationIsAbandoned(t *testing.T) {
 				t.Error("CompleteRotation succeeded, want an error")
 			}
 
-			w.eventually("the proposed key is revoked", func() bool { return w.key(next.ID()).State == keyring.KeyRevoked })
+			waittest.Eventually(w.t, "the proposed key is revoked", func() bool { return w.key(next.ID()).State == keyring.KeyRevoked })
 			if k := w.key(next.ID()); k.Reason == "" {
 				t.Error("the revoked proposal has no reason, want one")
 			}

@@ -10,6 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/control"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // shutDown reports clean shutdowns, and waits until they are committed. The clock does not advance.
@@ -17,7 +18,7 @@ func (w *fixture) shutDown(nodes ...*joiner) {
 	w.t.Helper()
 	for _, j := range nodes {
 		w.Reports.HearAuditLogEnd(j.id(), &iapmeshv1.AuditLogEnd{Run: audit.Run(5).String(), Closed: true})
-		w.eventually("the shutdown is committed", func() bool { return w.node(j).AuditLogEnd.Closed })
+		waittest.Eventually(w.t, "the shutdown is committed", func() bool { return w.node(j).AuditLogEnd.Closed })
 	}
 }
 

@@ -8,6 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control"
 	"github.com/iapmesh/iapmesh/node/state"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // reportFor advances the clock by d while all nodes, except those in without, report continuously.
@@ -33,7 +34,7 @@ func TestSilentNodesAreMarkedInOneCommit(t *testing.T) {
 	}
 
 	w.reportFor(time.Second, first, next)
-	w.eventually("both nodes are marked silent", func() bool { return w.node(first).Silent && w.node(next).Silent })
+	waittest.Eventually(w.t, "both nodes are marked silent", func() bool { return w.node(first).Silent && w.node(next).Silent })
 	if w.written(state.NodePath(first.id())) != w.written(state.NodePath(next.id())) || w.node(runs).Silent {
 		t.Errorf("want both silent nodes marked in one commit, and the reporting node not marked; the reporting node is %+v",
 			w.node(runs))
@@ -43,7 +44,7 @@ func TestSilentNodesAreMarkedInOneCommit(t *testing.T) {
 	w.configure(func(*control.Config) {})
 	w.start()
 	w.allNodesReport(first, runs)
-	w.eventually("the node that reports again is no longer marked silent", func() bool { return !w.node(next).Silent })
+	waittest.Eventually(w.t, "the node that reports again is no longer marked silent", func() bool { return !w.node(next).Silent })
 	w.settled()
 	if !w.node(first).Silent || w.node(runs).Silent {
 		t.Error("the new leader changed the silent flag of a node that has not reported to it")

@@ -21,6 +21,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state/sshca"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // sshFixture is a mesh for tests of SSH CAs. After withRoutes, it has the routes "build" in us-east and
@@ -245,14 +246,14 @@ func TestSSHCARotationSwitchesSignerAfterOverlapPeriod(t *testing.T) {
 	}
 
 	w.pass(time.Minute)
-	w.eventually("the next CA signs", func() bool { w.allNodesReport(); return w.signer(us) != old })
+	waittest.Eventually(w.t, "the next CA signs", func() bool { w.allNodesReport(); return w.signer(us) != old })
 	if w.trustedCAFile("build") != both || !strings.Contains(both, w.signer(us)) || w.sshWarnings() != "" {
 		t.Errorf("after the overlap: CA file = %q, warnings = %q; want both CAs still listed and no warnings",
 			w.trustedCAFile("build"), w.sshWarnings())
 	}
 
 	w.pass(2 * time.Hour)
-	w.eventually("the old CA is destroyed",
+	waittest.Eventually(w.t, "the old CA is destroyed",
 		func() bool { return w.view().Keyring.Secrets[usGroup+"/"+before.Keys[0].Kid] == nil })
 	if strings.Contains(w.trustedCAFile("build"), old) || w.trustedCAFile("home") != home {
 		t.Errorf("final CA files: build %q, home %q; want the old CA removed from build, and home unchanged",
@@ -262,7 +263,7 @@ func TestSSHCARotationSwitchesSignerAfterOverlapPeriod(t *testing.T) {
 	// Only the CA of eu-west is old enough for the schedule. --force then activates that next CA, which the
 	// servers may already trust.
 	w.settings("ssh_ca_rotation: 48h")
-	w.eventually("the schedule has created a next CA for eu-west", func() bool { return len(w.ca("home").Keys) == 2 })
+	waittest.Eventually(w.t, "the schedule has created a next CA for eu-west", func() bool { return len(w.ca("home").Keys) == 2 })
 	both, old = w.trustedCAFile("home"), w.signer(us)
 	if len(w.ca("build").Keys) != 1 {
 		t.Error("the schedule rotated a CA that is only two hours old")
@@ -342,7 +343,7 @@ func TestRevokingProxyReplacesItsSSHCA(t *testing.T) {
 			if plan.SigningKeys[kid].Verifies() || !plan.SigningKeys[w.ca("home").Keys[0].Kid].Verifies() {
 				t.Error("the restore plan trusts the stolen CA or revokes another region's CA, want only the stolen CA revoked")
 			}
-			w.eventually("the audit log records the CA's revocation",
+			waittest.Eventually(w.t, "the audit log records the CA's revocation",
 				func() bool { return len(w.auditLog.with(audit.KindRevocation, "value", kid)) == 1 })
 		})
 	}

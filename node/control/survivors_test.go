@@ -17,6 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // addControl joins a control node with a key of its own.
@@ -115,7 +116,7 @@ func TestRestoreKeepsControlNodesTrustedInSnapshotAndCurrentState(t *testing.T) 
 				if n.Trusted() != want || listed != want {
 					t.Errorf("%s is %s, listed as kept: %t; want kept: %t", n.Name, n.State, listed, want)
 				}
-				w.eventually("only a kept node has the keys: "+n.Name,
+				waittest.Eventually(w.t, "only a kept node has the keys: "+n.Name,
 					func() bool { return w.opens(j, keyring.GroupControl) == want })
 			}
 			for name, tc := range cases {
@@ -158,7 +159,7 @@ func TestRestoreConfirmationQuarantinesExcludedControlNode(t *testing.T) {
 	if len(w.auditLog.with(audit.KindAdmin, "except", suspect.id())) == 0 {
 		t.Error("the audit log lacks the exception")
 	}
-	w.eventually("the excluded node loses the keys",
+	waittest.Eventually(w.t, "the excluded node loses the keys",
 		func() bool { return !w.opens(suspect, keyring.GroupControl) })
 
 	must.Do(t, confirm("suspect"))

@@ -22,6 +22,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 	"github.com/iapmesh/iapmesh/testkit/must"
 	"github.com/iapmesh/iapmesh/testkit/platformtest"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 const usedToken = "the token has admitted another node"
@@ -365,5 +366,5 @@ func TestTokenJoinIsSubjectToKeyScopeLineageAndCascade(t *testing.T) {
 	}
 
 	p.revokeKey(p.secret.ID(), iapmeshv1.Cascade_CASCADE_QUARANTINE)
-	p.eventually("the cascade has quarantined the node", func() bool { return p.node(pod).State == keyring.NodeQuarantined })
+	waittest.Eventually(p.t, "the cascade has quarantined the node", func() bool { return p.node(pod).State == keyring.NodeQuarantined })
 }

@@ -13,6 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 func TestLeadershipTransfersOnlyToLiveVoter(t *testing.T) {
@@ -33,7 +34,7 @@ func TestLeadershipTransfersOnlyToLiveVoter(t *testing.T) {
 		"ap-south", iapmeshv1.Role_ROLE_CONTROL)
 	w.joined(w.boot, "px", "eu-west")
 	for _, j := range []*joiner{near, far} {
-		w.eventually("the node is a Raft member", func() bool { member, _ := e.votes(j); return member })
+		waittest.Eventually(w.t, "the node is a Raft member", func() bool { member, _ := e.votes(j); return member })
 	}
 	_, err = transfer("near", "")
 	wantKind(t, "who does not vote", err, fault.Conflict, "is not a voter")

@@ -20,6 +20,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // fakeVoters is an in-memory Raft configuration that records removals and leadership transfers. The real
@@ -104,13 +105,13 @@ func TestControlNodesArePromotedOnlyWhenStableAndVoterCountStaysOdd(t *testing.T
 	w.start()
 
 	second := w.joined(w.boot, "control-2", "us-east", iapmeshv1.Role_ROLE_CONTROL)
-	w.eventually("the second control node is a Raft member", func() bool { m, _ := e.votes(second); return m })
+	waittest.Eventually(w.t, "the second control node is a Raft member", func() bool { m, _ := e.votes(second); return m })
 	w.allNodesReport()
 	w.settled() // the leader has now seen the node report
 	w.clock.advance(10 * time.Second)
 
 	third := w.joined(w.boot, "control-3", "ap-south", iapmeshv1.Role_ROLE_CONTROL)
-	w.eventually("the third control node is a Raft member", func() bool { m, _ := e.votes(third); return m })
+	waittest.Eventually(w.t, "the third control node is a Raft member", func() bool { m, _ := e.votes(third); return m })
 	w.allNodesReport()
 	w.settled()
 	if _, voter := e.votes(second); voter {
@@ -118,7 +119,7 @@ func TestControlNodesArePromotedOnlyWhenStableAndVoterCountStaysOdd(t *testing.T
 	}
 
 	both := func() bool { _, a := e.votes(second); _, b := e.votes(third); return a && b }
-	w.eventually("both new control nodes are voters", func() bool {
+	waittest.Eventually(w.t, "both new control nodes are voters", func() bool {
 		w.clock.advance(100 * time.Millisecond)
 		w.allNodesReport()
 		return both()
@@ -128,7 +129,7 @@ func TestControlNodesArePromotedOnlyWhenStableAndVoterCountStaysOdd(t *testing.T
 	// lose the quorum.
 	must.Do(t, errOf3(w.Provision.Revoke(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "control-2"})))
-	w.eventually("the revoked node is removed from Raft", func() bool { m, _ := e.votes(second); return !m })
+	waittest.Eventually(w.t, "the revoked node is removed from Raft", func() bool { m, _ := e.votes(second); return !m })
 	_, _, err := w.Provision.Revoke(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "control-3"})
 	wantKind(t, "revoke one of two", err, fault.Unavailable, "two voters until one is demoted")
@@ -145,7 +146,7 @@ func TestFlappingControlNodeIsNotPromoted(t *testing.T) {
 
 	a, b := w.joined(w.boot, "control-2", "us-east", iapmeshv1.Role_ROLE_CONTROL), w.joined(w.boot, "control-3",
 		"ap-south", iapmeshv1.Role_ROLE_CONTROL)
-	w.eventually("both new control nodes are Raft members", func() bool { m, _ := e.votes(a); n, _ := e.votes(b); return m && n })
+	waittest.Eventually(w.t, "both new control nodes are Raft members", func() bool { m, _ := e.votes(a); n, _ := e.votes(b); return m && n })
 
 	for range 5 {
 		w.allNodesReport()
@@ -201,16 +202,16 @@ func TestNewLeaderWithStaleViewRemovesNoVoter(t *testing.T) {
 	late := &laggingStore{hookedStore: w.engine, resume: make(chan struct{})}
 	config.Store, config.Source = late, state.NewSource(late, slog.New(slog.DiscardHandler))
 	w.run(config.Source.Run)
-	w.eventually("the lagging view is loaded", func() bool { return config.Source.Load() != nil })
+	waittest.Eventually(w.t, "the lagging view is loaded", func() bool { return config.Source.Load() != nil })
 
 	stop := w.lead(w.Controller)
 	j := w.joined(w.boot, "control-2", "us-east", iapmeshv1.Role_ROLE_CONTROL)
-	w.eventually("the second control node is a Raft member", func() bool { member, _ := e.votes(j); return member })
+	waittest.Eventually(w.t, "the second control node is a Raft member", func() bool { member, _ := e.votes(j); return member })
 	stop()
 
 	w.Controller = control.New(config)
 	defer w.lead(w.Controller)()
-	w.eventually("the new leader has synced its store or removed a server",
+	waittest.Eventually(w.t, "the new leader has synced its store or removed a server",
 		func() bool { return late.synced.Load() || len(e.removedServers()) > 0 })
 
 	close(late.resume)

@@ -21,6 +21,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 const hookedRootYAML = "{kind: TemporaryGroup, name: root, requesters: [okta/eng], approvers: [okta/leads], max: 4h, " +
@@ -252,7 +253,7 @@ func TestWebhookSkipsOutdatedRequestMessages(t *testing.T) {
 
 	w.pass(24 * time.Hour)
 	w.run(w.service.Run)
-	w.eventually("the requests are deleted", func() bool { return !w.view().HasAccessRequests() })
+	waittest.Eventually(w.t, "the requests are deleted", func() bool { return !w.view().HasAccessRequests() })
 	w.advanceAndSend(0)
 	w.wantNothingStored()
 }
@@ -378,7 +379,7 @@ func TestDroppedEmergencyMessageIsAudited(t *testing.T) {
 
 	must.Do(t, errOf2(w.Delete(t.Context(), "admin/ana", resource.Ref{Kind: "TemporaryGroup", Name: "fire"})))
 	w.run(w.sender.Run)
-	w.eventually("every dropped message has an audit record", func() bool {
+	waittest.Eventually(w.t, "every dropped message has an audit record", func() bool {
 		return len(dropped("the group or its webhook was removed")) == webhook.MaxLateEmergencies+1 &&
 			len(w.view().WebhookFailures()) == 0
 	})

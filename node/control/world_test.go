@@ -297,7 +297,7 @@ func (w *fixture) lead(c *control.Controller) (stop func()) {
 
 func (w *fixture) awaitLeadership(c *control.Controller) {
 	w.t.Helper()
-	w.eventually("the controller is the leader", func() bool { term, _ := c.Leading(); return term != 0 && w.source.Load() != nil })
+	waittest.Eventually(w.t, "the controller is the leader", func() bool { term, _ := c.Leading(); return term != 0 && w.source.Load() != nil })
 }
 
 // start returns a running fixture whose leader has moved the records of the mesh's creation to the audit
@@ -306,7 +306,7 @@ func start(t testing.TB) *fixture {
 	t.Helper()
 	w := newFixture(t).start()
 
-	w.eventually("no audit record is pending, and the view is current", func() bool {
+	waittest.Eventually(w.t, "no audit record is pending, and the view is current", func() bool {
 		pending, at, err := w.engine.List(t.Context(), state.PrefixAuditPending)
 		return err == nil && len(pending) == 0 && !w.view().Revision.Before(at)
 	})
@@ -323,13 +323,6 @@ func (w *fixture) run(f func(context.Context) error) {
 			w.t.Errorf("a background task failed: %v", err)
 		}
 	})
-}
-
-// eventually polls until ok returns true. The condition must stay true once it holds, or a poll could miss
-// it. The leader keeps running, so capture any value that is needed later inside ok.
-func (w *fixture) eventually(what string, ok func() bool) {
-	w.t.Helper()
-	waittest.Eventually(w.t, what, ok)
 }
 
 func (w *fixture) view() *state.View { return w.source.Load() }
@@ -367,7 +360,7 @@ func (w *fixture) settled() {
 	for range 2 {
 		w.write(state.PutRevocation(&keyring.Revocation{Kind: keyring.RevokeSession, Value: value,
 			At: w.Clock.Confirmed(), ExpiresAt: w.Clock.Confirmed()}))
-		w.eventually("the leader has pruned the marker revocation",
+		waittest.Eventually(w.t, "the leader has pruned the marker revocation",
 			func() bool { return w.view().Keyring.Revocations[keyring.RevokeSession][value] == nil })
 	}
 }

@@ -24,6 +24,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 	"github.com/iapmesh/iapmesh/testkit/must"
 	"github.com/iapmesh/iapmesh/testkit/tier"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // storeWrapsInline rewrites the recipient groups as releases before member-keys stored them, and returns that
@@ -52,7 +53,7 @@ func (w *fixture) storeWrapsInline() (old restore.Input) {
 	}
 
 	w.commit(inline)
-	w.eventually("all groups use the member-keys layout", func() bool {
+	waittest.Eventually(w.t, "all groups use the member-keys layout", func() bool {
 		for _, a := range w.view().Keyring.Groups {
 			if len(state.RecipientGroupProto(a).Wraps) > 0 {
 				return false
@@ -78,7 +79,7 @@ func (w *fixture) addCopiesOf(j *joiner, count, regions int) (ids []string) {
 	for batch := range slices.Chunk(puts, store.MaxOps) {
 		w.commit(store.Txn{Puts: batch})
 	}
-	w.eventually("all new proxies are members of their three groups", func() bool {
+	waittest.Eventually(w.t, "all new proxies are members of their three groups", func() bool {
 		k := w.view().Keyring
 		return !slices.ContainsFunc(ids, func(id string) bool { return len(k.GroupsOf(id)) != 3 })
 	})
@@ -94,7 +95,7 @@ func wrapsOfVersion(t store.Txn, group string, version uint32) bool {
 
 func (w *fixture) awaitNoUnusedWraps() {
 	w.t.Helper()
-	w.eventually("all unused wrapped keys are deleted", func() bool {
+	waittest.Eventually(w.t, "all unused wrapped keys are deleted", func() bool {
 		w.clock.advance(time.Second)
 		return len(w.view().UnusedWraps()) == 0
 	})
@@ -169,7 +170,7 @@ func TestLargeGroupRotationSurvivesRevocationAndFailover(t *testing.T) {
 	first, next, stays := w.joinedUpgraded("web-1"), w.joinedUpgraded("web-2"), w.joinedUpgraded("web-3")
 	successor := w.joinedUpgraded("ctl-2", iapmeshv1.Role_ROLE_CONTROL)
 	ids := w.addCopiesOf(stays, 520, 1)
-	w.eventually("ctl-2 is a member of the proxies' group", func() bool { return w.opens(successor, group) })
+	waittest.Eventually(w.t, "ctl-2 is a member of the proxies' group", func() bool { return w.opens(successor, group) })
 	stolen, version := w.groupKey(first, group), w.view().Keyring.Groups[group].Version
 
 	// The first leader writes the wrapped keys for the next version, but fails before it switches the group to

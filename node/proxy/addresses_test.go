@@ -14,6 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/proxy"
 	"github.com/iapmesh/iapmesh/testkit/dns"
 	"github.com/iapmesh/iapmesh/testkit/loopback"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // newTwoServerMesh returns a mesh whose upstream's DNS name resolves to two addresses. The server at
@@ -66,9 +67,9 @@ func TestUpstreamLoginFailureAtOneAddressRaisesWarning(t *testing.T) {
 	token, _ := mesh.signInAs("okta/sre")
 	ping := func() int { return mesh.do(mesh.callMCP(token, rpc("ping", "{}"))).StatusCode }
 
-	mesh.eventually("a request fails with 502", func() bool { return ping() == http.StatusBadGateway })
-	mesh.eventually("the proxy reports a login warning", func() bool { return len(mesh.proxy.LoginWarnings()) > 0 })
-	mesh.eventually("a request succeeds at the other server", func() bool { return ping() == http.StatusOK })
+	waittest.Eventually(mesh.t, "a request fails with 502", func() bool { return ping() == http.StatusBadGateway })
+	waittest.Eventually(mesh.t, "the proxy reports a login warning", func() bool { return len(mesh.proxy.LoginWarnings()) > 0 })
+	waittest.Eventually(mesh.t, "a request succeeds at the other server", func() bool { return ping() == http.StatusOK })
 
 	got := mesh.proxy.LoginWarnings()
 	if len(got) != 1 || !strings.Contains(got[0].Text, "at 127.0.0.2:") || len(healthyRoutes(mesh.proxy)) > 0 {
@@ -78,7 +79,7 @@ func TestUpstreamLoginFailureAtOneAddressRaisesWarning(t *testing.T) {
 
 	names.Set("127.0.0.1")
 	mesh.proxy.CheckHealthOnce(t.Context(), "prod")
-	mesh.eventually("the warning is gone after the address was removed from DNS", func() bool {
+	waittest.Eventually(mesh.t, "the warning is gone after the address was removed from DNS", func() bool {
 		return len(mesh.proxy.LoginWarnings()) == 0
 	})
 }

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 func afterAnswerMesh(t *testing.T) (*testMesh, *disk) {
@@ -27,10 +28,10 @@ func TestAsyncAuditModeKeepsServingOnlyDuringBriefDiskStall(t *testing.T) {
 		t.Fatalf("while the disk stalls: response = %d %s with audit records %v, want 200 and a record",
 			first.StatusCode, first.body, mesh.recordsOf(first))
 	}
-	mesh.eventually("requests are refused because the first record is overdue", func() bool { return get().code() == "not_recorded" })
+	waittest.Eventually(mesh.t, "requests are refused because the first record is overdue", func() bool { return get().code() == "not_recorded" })
 
 	release()
-	mesh.eventually("requests succeed again", func() bool { return get().StatusCode == http.StatusOK })
+	waittest.Eventually(mesh.t, "requests succeed again", func() bool { return get().StatusCode == http.StatusOK })
 }
 
 func TestAsyncAuditModeRefusesRequestsAfterFailedWrite(t *testing.T) {
@@ -40,7 +41,7 @@ func TestAsyncAuditModeRefusesRequestsAfterFailedWrite(t *testing.T) {
 
 	d.failing.Store(true)
 	mesh.get("billing.example.com", "/", cookie)
-	mesh.eventually("the background write has failed", func() bool { return mesh.auditLog.Healthy() != nil })
+	waittest.Eventually(mesh.t, "the background write has failed", func() bool { return mesh.auditLog.Healthy() != nil })
 
 	d.failing.Store(false)
 	if res := mesh.get("billing.example.com", "/", cookie); res.code() != "not_recorded" {

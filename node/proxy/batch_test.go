@@ -11,6 +11,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // batchCountingListener counts the writes on its connections that contain more than one TLS record.
@@ -69,7 +71,7 @@ func TestHTTP2ResponsesAreBatchedIntoOneWrite(t *testing.T) {
 	}
 
 	get(1) // a lone response must be sent without a later one to flush it
-	mesh.eventually("one write contains two TLS records", func() bool {
+	waittest.Eventually(mesh.t, "one write contains two TLS records", func() bool {
 		var users sync.WaitGroup
 		for i := range 32 {
 			users.Go(func() { get(i * i * i) })

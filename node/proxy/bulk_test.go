@@ -18,6 +18,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/node/proxy"
 	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // downloadLab is a proxy that serves HTTPS, and lets a test intercept its large writes to clients.
@@ -100,7 +101,7 @@ func (l *downloadLab) download(size int, http2 bool) error {
 }
 
 func (l *downloadLab) awaitLent(want int) {
-	l.eventually(fmt.Sprint(want, " bulk buffers are lent"), func() bool { return l.served.LentBulkBuffers() == want })
+	waittest.Eventually(l.t, fmt.Sprint(want, " bulk buffers are lent"), func() bool { return l.served.LentBulkBuffers() == want })
 }
 
 const ampleMemory = 1 << 30
@@ -141,7 +142,7 @@ func TestStalledDownloadsHoldAtMostSixteenBulkBuffers(t *testing.T) {
 			_ = l.download(size, false)
 			ended.Store(true)
 		})
-		l.eventually("the download has stalled or ended", func() bool { return l.largeWrites.Load() > before || ended.Load() })
+		waittest.Eventually(l.t, "the download has stalled or ended", func() bool { return l.largeWrites.Load() > before || ended.Load() })
 	}
 	l.awaitLent(limit)
 

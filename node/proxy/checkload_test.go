@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/node/proxy/upstream"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // settleChecks runs the active checks until no route needs one.
@@ -26,7 +27,7 @@ func (mesh *testMesh) settleChecks(every time.Duration) {
 	}()
 	defer func() { <-stopped }()
 	defer stop()
-	mesh.eventually("no route needs an HTTP health check", func() bool { return !mesh.proxy.NeedsHTTPCheck() })
+	waittest.Eventually(mesh.t, "no route needs an HTTP health check", func() bool { return !mesh.proxy.NeedsHTTPCheck() })
 }
 
 func TestRequestsToHealthyApplicationTriggerFewHealthChecks(t *testing.T) {

@@ -14,6 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/proxy"
 	"github.com/iapmesh/iapmesh/node/proxy/healthcheck"
 	"github.com/iapmesh/iapmesh/node/proxy/upstream"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 func appRoute(name, fields string) string {
@@ -41,7 +42,7 @@ func newCheckedMesh(t *testing.T, routes string, app http.HandlerFunc) *testMesh
 // it waits until no route fails.
 func (mesh *testMesh) awaitFailing(route, text string) {
 	mesh.t.Helper()
-	mesh.eventually(fmt.Sprintf("that only %q fails, with %q", route, text), func() bool {
+	waittest.Eventually(mesh.t, fmt.Sprintf("that only %q fails, with %q", route, text), func() bool {
 		got := mesh.proxy.FailingUpstreams()
 		if route == "" {
 			return len(got) == 0
@@ -100,7 +101,7 @@ func TestRoutesWithSameUpstreamShareConnections(t *testing.T) {
 	mesh := newTestMesh(t, options{routes: appRoute("a", "") + appRoute("b", ""),
 		app: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { fmt.Fprint(w, r.RemoteAddr) })})
 
-	mesh.eventually("both routes use the same upstream connection", func() bool {
+	waittest.Eventually(mesh.t, "both routes use the same upstream connection", func() bool {
 		return mesh.get("a.example.com", "/", nil).body == mesh.get("b.example.com", "/", nil).body
 	})
 }
@@ -244,7 +245,7 @@ func TestRedirectLoopWarnsOnlyIfSignedInUsersHitIt(t *testing.T) {
 			if _, err := mesh.proxy.Targets()[0].Try(t.Context()); !errors.As(err, new(*healthcheck.Inconclusive)) {
 				t.Fatalf("doctor's anonymous check: got error %v, want Inconclusive", err)
 			}
-			mesh.eventually("the health check has passed", func() bool { return !mesh.proxy.NeedsHTTPCheck() })
+			waittest.Eventually(mesh.t, "the health check has passed", func() bool { return !mesh.proxy.NeedsHTTPCheck() })
 			if len(healthyRoutes(mesh.proxy)) != 1 {
 				t.Error("the working application does not count as healthy, want it healthy")
 			}
@@ -253,7 +254,7 @@ func TestRedirectLoopWarnsOnlyIfSignedInUsersHitIt(t *testing.T) {
 		raisesNoAlarm()
 
 		broken.Store(true)
-		mesh.eventually("the proxy reports a failing upstream", func() bool {
+		waittest.Eventually(mesh.t, "the proxy reports a failing upstream", func() bool {
 			mesh.get("app.example.com", "/", ana)
 			return len(mesh.proxy.FailingUpstreams()) > 0
 		})
@@ -302,7 +303,7 @@ func TestUserRequestToBadHostOrPathRaisesNoUpstreamWarning(t *testing.T) {
 
 	for _, attempt := range [][2]string{{"invented", "/"}, {"real", "/out"}, {"real", "/loop"}} {
 		before := checks.Load()
-		mesh.eventually("the request has triggered a health check", func() bool {
+		waittest.Eventually(mesh.t, "the request has triggered a health check", func() bool {
 			mesh.get(attempt[0]+".example.org", attempt[1], nil)
 			return checks.Load() > before
 		})
@@ -426,7 +427,7 @@ func TestUpstreamAnswering400Or403IsNeitherHealthyNorFailing(t *testing.T) {
 
 	status.Store(http.StatusBadRequest)
 	mesh.get("app.example.com", "/", nil)
-	mesh.eventually("a check that passes", checked)
+	waittest.Eventually(mesh.t, "a check that passes", checked)
 	if len(healthyRoutes(mesh.proxy)) > 0 {
 		t.Error("an application that responds only with 400 counts as healthy, want it not to")
 	}
@@ -435,7 +436,7 @@ func TestUpstreamAnswering400Or403IsNeitherHealthyNorFailing(t *testing.T) {
 	if _, err := mesh.proxy.Targets()[0].Try(t.Context()); !errors.Is(err, healthcheck.ErrClientRefused) {
 		t.Errorf("doctor's check of an application that responds with 403: got error %v, want ErrClientRefused", err)
 	}
-	mesh.eventually("a check that passes", checked)
+	waittest.Eventually(mesh.t, "a check that passes", checked)
 
 	status.Store(http.StatusOK)
 	mesh.get("app.example.com", "/", nil)

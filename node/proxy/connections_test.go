@@ -19,6 +19,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/proxy/tunnel"
 	"github.com/iapmesh/iapmesh/node/signin/session"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // endRelayedConnection checks that both nodes list the only open connection, and ends it as a control node
@@ -64,7 +65,7 @@ func (mesh *farMesh) endRelayedConnection(reason string) *iapmeshv1.Connection {
 func (mesh *farMesh) awaitEndRecorded(id, reason string) {
 	mesh.t.Helper()
 	for _, region := range []string{"eu-west", "us-east"} {
-		mesh.eventually(region+" records why", func() bool {
+		waittest.Eventually(mesh.t, region+" records why", func() bool {
 			return slices.ContainsFunc(mesh.awaitRecords(audit.KindOutcome, 0), func(r audit.Record) bool {
 				return r.RequestID == id && r.Region == region && r.Reason == "ended by admin/eve: "+reason
 			})
@@ -154,7 +155,7 @@ func TestEndConnectionReportsSQLStatementThatIsStillRunning(t *testing.T) {
 	if !resp.Found || resp.ClosedCleanly {
 		t.Errorf("EndNodeConnection = %v, want found but not closed cleanly", resp)
 	}
-	two.eventually("the outcome record says that the statement may still run", func() bool {
+	waittest.Eventually(two.t, "the outcome record says that the statement may still run", func() bool {
 		return slices.ContainsFunc(two.awaitRecords(audit.KindOutcome, 0), func(r audit.Record) bool {
 			return r.Reason == "ended by eve: why; its statement was not cancelled, and may still run"
 		})

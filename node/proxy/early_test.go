@@ -12,6 +12,8 @@ import (
 	"sync/atomic"
 	"testing"
 	"time"
+
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // newEarlyMesh returns a mesh whose application responds before it reads the request body.
@@ -63,7 +65,7 @@ func TestUnreadBodyIsNotParsedAsRequestAfterEarlyResponse(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	mesh.eventually("the request has finished", func() bool { return mesh.live.Stats(nil).Requests == 0 })
+	waittest.Eventually(mesh.t, "the request has finished", func() bool { return mesh.live.Stats(nil).Requests == 0 })
 	_, _ = io.WriteString(c, "GET /hidden HTTP/1.1\r\nHost: early.example.com\r\n\r\n")
 	_ = c.SetReadDeadline(time.Now().Add(bodyIsLate)) // the node may instead keep waiting for the rest of the body
 	if second, err := http.ReadResponse(answers, nil); err == nil {

@@ -9,6 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/proxy/gateway"
 	"github.com/iapmesh/iapmesh/node/proxy/recording"
 	"github.com/iapmesh/iapmesh/policy"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 func TestFleetCommandRecordNamesServerAndAccount(t *testing.T) {
@@ -36,7 +37,7 @@ func TestFleetCommandRecordNamesServerAndAccount(t *testing.T) {
 	defer ws.CloseNow()
 
 	var command audit.Record
-	mesh.eventually("the command is recorded", func() bool {
+	waittest.Eventually(mesh.t, "the command is recorded", func() bool {
 		for _, r := range mesh.awaitRecords(audit.KindOutcome, 1) {
 			if r.IsEvent() {
 				command = r

@@ -24,6 +24,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/proxy/gateway"
 	loginprobe "github.com/iapmesh/iapmesh/node/proxy/gateway/probe"
 	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // sshFleet is a fleet route with one SSH server, which stands in for both web-1 and web-2 and answers login
@@ -111,7 +112,7 @@ func (f *sshFleet) login(t *testing.T, server, accountAndResult string) {
 // awaitProbe waits until a login probe has finished, and returns the host that it probed.
 func (f *sshFleet) awaitProbe() (host string) {
 	f.t.Helper()
-	f.eventually("a login probe has finished", func() bool {
+	waittest.Eventually(f.t, "a login probe has finished", func() bool {
 		for _, r := range f.awaitRecords(audit.KindDecision, 1) {
 			ended := func(o audit.Record) bool { return o.RequestID == r.RequestID }
 			if r.Detail[audit.DetailLoginCheck] != "" && slices.ContainsFunc(f.awaitRecords(audit.KindOutcome, 1), ended) {
@@ -136,7 +137,7 @@ func TestWarningIsRaisedWhenSSHFleetDoesNotTrustCA(t *testing.T) {
 		f := newSSHFleet(t, names...)
 
 		f.login(t, "web-1", "deploy is refused")
-		f.eventually("the proxy reports a login warning", func() bool { return f.warnings() != "" })
+		waittest.Eventually(f.t, "the proxy reports a login warning", func() bool { return f.warnings() != "" })
 		if got := f.warnings(); !strings.Contains(got, "server "+probed) || !strings.Contains(got, "ssh-ca fleet") {
 			t.Errorf("servers %v: warning = %s, want it to name the server %v and \"ssh-ca fleet\"", names, got, probed)
 		}
@@ -163,7 +164,7 @@ func TestSSHFleetLoginFailureWarnsAfterServersAreReplaced(t *testing.T) {
 	f.setServers("web-2")
 	f.login(t, "web-2", "deploy is refused")
 
-	f.eventually("the proxy warns about the server web-2", func() bool { return strings.Contains(f.warnings(), "server web-2") })
+	waittest.Eventually(f.t, "the proxy warns about the server web-2", func() bool { return strings.Contains(f.warnings(), "server web-2") })
 }
 
 func TestLoginFailureOnSingleSSHFleetServerRaisesNoWarning(t *testing.T) {
@@ -261,7 +262,7 @@ func TestDoctorSaysWhichFleetServersItDoesNotCheck(t *testing.T) {
 
 	f.setServers("web-1", "web-2")
 	f.login(t, "web-1", "deploy is refused")
-	f.eventually("the fleet has a warning", func() bool {
+	waittest.Eventually(f.t, "the fleet has a warning", func() bool {
 		f.clockOffset.Add(int64(time.Second))
 		return f.warnings() != ""
 	})

@@ -13,6 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/proxy/gate"
 	"github.com/iapmesh/iapmesh/node/proxy/gateway"
 	"github.com/iapmesh/iapmesh/policy"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // An access review counts only confirmed logins as use.
@@ -52,7 +53,7 @@ func TestOneRecordConfirmsEachLoginThatServerAccepts(t *testing.T) {
 			_ = ws.CloseNow()
 
 			var records []audit.Record
-			mesh.eventually("the connection's outcome", func() bool {
+			waittest.Eventually(mesh.t, "the connection's outcome", func() bool {
 				records = mesh.awaitRecords(audit.KindOutcome, 0)
 				return slices.ContainsFunc(records, func(r audit.Record) bool { return r.DecisionID != audit.ID{} })
 			})

@@ -20,6 +20,7 @@ import (
 	"github.com/iapmesh/iapmesh/testkit/dns"
 	"github.com/iapmesh/iapmesh/testkit/loopback"
 	"github.com/iapmesh/iapmesh/testkit/tier"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // instanceAddress is the environment variable that makes the test binary run as an application instance,
@@ -218,7 +219,7 @@ allow: [{anyone: true}]
 		clear(answers)
 		mu.Unlock()
 
-		mesh.eventually(what, func() bool {
+		waittest.Eventually(mesh.t, what, func() bool {
 			for i := range clients {
 				if clients[i].Load() < before[i]+2 {
 					return failed.Load()

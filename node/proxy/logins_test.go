@@ -20,6 +20,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/proxy"
 	loginprobe "github.com/iapmesh/iapmesh/node/proxy/gateway/probe"
 	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // The test treats every exported pointer field of a Route as the settings of a protocol.
@@ -319,7 +320,7 @@ func TestUserLoginFailureWarnsOnlyIfProbeFailsToo(t *testing.T) {
 				t.Errorf("the client received %s, want the cluster's own 403 body", res.body)
 			}
 
-			mesh.eventually("the mesh has started a login probe", func() bool {
+			waittest.Eventually(mesh.t, "the mesh has started a login probe", func() bool {
 				return slices.ContainsFunc(mesh.awaitRecords(audit.KindDecision, 0),
 					func(r audit.Record) bool { return r.Detail[audit.DetailLoginCheck] == "mesh" })
 			})
@@ -331,7 +332,7 @@ func TestUserLoginFailureWarnsOnlyIfProbeFailsToo(t *testing.T) {
 				return
 			}
 
-			mesh.eventually("the proxy reports one login warning", func() bool { return len(mesh.proxy.LoginWarnings()) == 1 })
+			waittest.Eventually(mesh.t, "the proxy reports one login warning", func() bool { return len(mesh.proxy.LoginWarnings()) == 1 })
 			repaired.Store(true)
 			call("/mcp")
 			if len(mesh.proxy.LoginWarnings()) > 0 {

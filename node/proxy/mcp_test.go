@@ -17,6 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/node/signin/session"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 const mcpRoutes = `---
@@ -358,7 +359,7 @@ func TestMCPSessionIsBoundToUserAndUpstream(t *testing.T) {
 		}
 
 		instances[instance].Close()
-		mesh.eventually("the session gets 404 after its instance stopped", func() bool {
+		waittest.Eventually(mesh.t, "the session gets 404 after its instance stopped", func() bool {
 			res := mesh.do(mesh.callMCP(ana, ping, "Mcp-Session-Id: "+id))
 			if res.Header.Get("X-Iapmesh-Region") != region {
 				t.Fatalf("the response did not come from the region %s, although its other instance works: %s", region, res.body)

@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 func TestMCPToolRuleStillAllowsHandshakeAndListMethods(t *testing.T) {
@@ -69,7 +70,7 @@ func TestMCPAuditRecordsIncludeResourceURIAndToolError(t *testing.T) {
 	token, _ := mesh.signInAs("okta/sre")
 
 	res := mesh.do(mesh.callMCP(token, rpc("tools/call", `{"name":"search"}`)))
-	mesh.eventually("a record says that the tool has failed", func() bool {
+	waittest.Eventually(mesh.t, "a record says that the tool has failed", func() bool {
 		return slices.ContainsFunc(append(mesh.awaitRecords(audit.KindOutcome, 0), mesh.decisionsOf(res)...),
 			func(r audit.Record) bool { return r.Reason == "the tool has reported an error" })
 	})

@@ -430,7 +430,7 @@ func (r response) code() string { return r.Header.Get("X-Iapmesh-Response") }
 func (mesh *testMesh) awaitRecords(kind audit.Kind, n int) []audit.Record {
 	mesh.t.Helper()
 	var found []audit.Record
-	mesh.eventually(fmt.Sprintf("%d records of kind %s", n, kind), func() bool {
+	waittest.Eventually(mesh.t, fmt.Sprintf("%d records of kind %s", n, kind), func() bool {
 		mesh.auditLog.mu.Lock()
 		defer mesh.auditLog.mu.Unlock()
 		found = nil
@@ -442,9 +442,4 @@ func (mesh *testMesh) awaitRecords(kind audit.Kind, n int) []audit.Record {
 		return len(found) >= n
 	})
 	return found
-}
-
-func (mesh *testMesh) eventually(what string, ok func() bool) {
-	mesh.t.Helper()
-	waittest.Eventually(mesh.t, what, ok)
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/proxy/gateway/mysqlwire"
 	"github.com/iapmesh/iapmesh/node/proxy/tunnel"
 	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 const mysqlRouteYAML = `---
@@ -91,7 +92,7 @@ func TestMySQLHostBlockedErrorMarksUpstreamFailing(t *testing.T) {
 	mesh.run(mesh.proxy.RunLogins)
 
 	readTunnel(t, mesh.openMySQL(), "")
-	mesh.eventually("the proxy reports one login warning", func() bool { return len(mesh.proxy.LoginWarnings()) == 1 })
+	waittest.Eventually(mesh.t, "the proxy reports one login warning", func() bool { return len(mesh.proxy.LoginWarnings()) == 1 })
 	ahead.Store(int64(15 * time.Second))
 
 	mesh.awaitFailing("db", "Host is blocked")

@@ -27,6 +27,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/signin/session"
 	"github.com/iapmesh/iapmesh/node/state"
 	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 var errBroken = fault.New(fault.Unavailable, "broken by the test")
@@ -152,7 +153,7 @@ func (m *regionMesh) signal(n *neighbor) {
 		n.proxy.Leave(ctx, l, time.Hour)
 		return nil
 	})
-	m.eventually("the proxy is stopping", n.proxy.HasLeft)
+	waittest.Eventually(m.t, "the proxy is stopping", n.proxy.HasLeft)
 }
 
 // send sends a request with a body of the given size to orders.
@@ -169,7 +170,7 @@ func (m *regionMesh) send(method string, size int, cookie *http.Cookie) response
 func (m *regionMesh) sendUntilMet(n *neighbor, method string, size int, cookie *http.Cookie) (res response) {
 	m.t.Helper()
 	before := n.met.Load()
-	m.eventually("a request reaches the proxy", func() bool {
+	waittest.Eventually(m.t, "a request reaches the proxy", func() bool {
 		m.received.Store(0)
 		res = m.send(method, size, cookie)
 		return n.met.Load() > before
@@ -216,7 +217,7 @@ func TestStoppingProxyGetsNothingNewWhileANeighborServes(t *testing.T) {
 			m.signal(stopping)
 
 			// On a busy machine, a request can return to the stopping proxy because the neighbor connects slowly.
-			m.eventually("the stopping proxy declines a request, and decides none of the next ones", func() bool {
+			waittest.Eventually(m.t, "the stopping proxy declines a request, and decides none of the next ones", func() bool {
 				met, decided := stopping.met.Load(), stopping.decisions.Load()
 				send(m)
 				if stopping.met.Load() == met {
@@ -271,7 +272,7 @@ func TestStoppingProxyLeavesRequestsToANeighborThatHasJustReturned(t *testing.T)
 	m := newRegionMesh(t, "us-1", "us-2")
 	m.down.Store(new("us-1"))
 	m.passed.Store(int64(time.Minute))
-	m.eventually("the sender has found us-1 down", func() bool {
+	waittest.Eventually(m.t, "the sender has found us-1 down", func() bool {
 		m.send(http.MethodGet, 0, m.ana()).echo(t)
 		return len(m.near.FailingUpstreams()) > 0
 	})
@@ -280,7 +281,7 @@ func TestStoppingProxyLeavesRequestsToANeighborThatHasJustReturned(t *testing.T)
 	m.signal(m.us[1])
 	m.send(http.MethodGet, 0, m.ana()).echo(t)
 
-	m.eventually("us-1 serves", func() bool { // a busy machine may make the first dial late
+	waittest.Eventually(m.t, "us-1 serves", func() bool { // a busy machine may make the first dial late
 		m.send(http.MethodGet, 0, m.ana()).echo(t)
 		return m.us[0].decisions.Load() > 0
 	})

@@ -14,6 +14,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/node/proxy"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // smallMemory is enough for about 20 waiting requests on one route.
@@ -65,7 +66,7 @@ func (mesh *testMesh) overload(ctx context.Context, route string, count int, edi
 			io.Copy(io.Discard, res.Body)
 		}()
 	}
-	mesh.eventually("503 overloaded with Retry-After", shed.Load)
+	waittest.Eventually(mesh.t, "503 overloaded with Retry-After", shed.Load)
 }
 
 func TestRequestsToHangingUpstreamsAreShedWhileOtherRoutesWork(t *testing.T) {
@@ -151,7 +152,7 @@ func TestLoadSheddingRaisesWarningAndStopsAfterOverload(t *testing.T) {
 	}
 
 	leave()
-	mesh.eventually("the route accepts requests again",
+	waittest.Eventually(mesh.t, "the route accepts requests again",
 		func() bool { return mesh.get("slow.example.com", "/", nil).StatusCode == http.StatusOK })
 	passed.Add(int64(time.Minute))
 	if got := warningTexts(p); got != "" {
@@ -209,7 +210,7 @@ func TestStreamsAreShedBeforeFileDescriptorsRunOut(t *testing.T) {
 	mesh.get("billing.example.com", "/", mesh.ana()).echo(t)
 
 	last.Close()
-	mesh.eventually("the proxy accepts another connection", func() bool {
+	waittest.Eventually(mesh.t, "the proxy accepts another connection", func() bool {
 		_, refusal := open()
 		return refusal == ""
 	})

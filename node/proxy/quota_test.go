@@ -15,6 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/proxy/gate"
 	"github.com/iapmesh/iapmesh/node/proxy/gateway"
 	"github.com/iapmesh/iapmesh/node/proxy/tunnel"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // useAllConnections uses up ana's connection quota, and returns the last slot that it took.
@@ -55,7 +56,7 @@ func TestEveryProtocolExceptPlainHTTPUsesConnectionQuota(t *testing.T) {
 
 		last.Close()
 		for range 3 {
-			mesh.eventually(name+" gives its connection back", func() bool { return call().StatusCode == http.StatusOK })
+			waittest.Eventually(mesh.t, name+" gives its connection back", func() bool { return call().StatusCode == http.StatusOK })
 		}
 	}
 }
@@ -86,7 +87,7 @@ func TestEachTunnelCountsAgainstConnectionQuota(t *testing.T) {
 			t.Errorf("%s tunnel with the quota used up: status = %d, want 429", name, status)
 		}
 		_ = open.CloseNow()
-		mesh.eventually(name+" gives its connection back", func() bool { return dial() == http.StatusSwitchingProtocols })
+		waittest.Eventually(mesh.t, name+" gives its connection back", func() bool { return dial() == http.StatusSwitchingProtocols })
 	}
 }
 
@@ -153,7 +154,7 @@ func TestClientDisconnectEndsGatewayWaitingForServer(t *testing.T) {
 
 	mesh.useAllConnections()
 	_ = ws.CloseNow()
-	mesh.eventually("the connection is returned to the user's quota", func() bool { return mesh.useAllConnections() != nil })
+	waittest.Eventually(mesh.t, "the connection is returned to the user's quota", func() bool { return mesh.useAllConnections() != nil })
 }
 
 func TestLargeUploadCountsAsSeveralConnectionsInQuota(t *testing.T) {
@@ -203,7 +204,7 @@ func TestStalledResponseBufferCountsAgainstConnectionQuota(t *testing.T) {
 		bodies = append(bodies, res.Body)
 	}
 
-	mesh.eventually("one response is dropped", func() bool { return len(dropped) > 0 })
+	waittest.Eventually(mesh.t, "one response is dropped", func() bool { return len(dropped) > 0 })
 	whole := 0
 	for _, body := range bodies {
 		if _, err := io.CopyN(io.Discard, body, 32<<20); err == nil {
@@ -214,7 +215,7 @@ func TestStalledResponseBufferCountsAgainstConnectionQuota(t *testing.T) {
 		t.Errorf("%d of the 2 stalled responses continued, want 1", whole)
 	}
 
-	mesh.eventually("an outcome record says that the client did not keep up", func() bool {
+	waittest.Eventually(mesh.t, "an outcome record says that the client did not keep up", func() bool {
 		return slices.ContainsFunc(mesh.awaitRecords(audit.KindOutcome, 0), func(r audit.Record) bool {
 			return strings.Contains(r.Reason, "did not keep up")
 		})

@@ -9,6 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/auditfacts"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // recordsOf returns the audit records of the request that res answers.
@@ -30,7 +31,7 @@ func TestShortRequestHasOneCombinedAuditRecord(t *testing.T) {
 		"without a body":  func() response { return mesh.do(mesh.request("HEAD", "billing.example.com", "/x", cookie)) },
 		"open to anybody": func() response { return mesh.get("open.example.com", "/x", nil) },
 	} {
-		mesh.eventually("one record of a request that is "+name, func() bool {
+		waittest.Eventually(mesh.t, "one record of a request that is "+name, func() bool {
 			res := ask()
 			ask() // a second request on the same connection ensures that the first has finished
 			records := mesh.recordsOf(res)
@@ -61,7 +62,7 @@ func TestSlowOrTruncatedResponseGetsSeparateOutcomeRecord(t *testing.T) {
 	})})
 
 	res := mesh.get("billing.example.com", "/slow", mesh.ana())
-	mesh.eventually("the slow request has both a decision and an outcome record", func() bool { return len(mesh.recordsOf(res)) == 2 })
+	waittest.Eventually(mesh.t, "the slow request has both a decision and an outcome record", func() bool { return len(mesh.recordsOf(res)) == 2 })
 	if r := mesh.recordsOf(res); r[0].Status != 0 || r[1].Kind != audit.KindOutcome || r[1].Status != http.StatusOK {
 		t.Errorf("records of the slow request = %+v, want a decision without a status, then an outcome with 200", r)
 	}
@@ -79,7 +80,7 @@ func TestSlowOrTruncatedResponseGetsSeparateOutcomeRecord(t *testing.T) {
 	cut.Body.Close()
 
 	res = response{Response: cut}
-	mesh.eventually("the truncated response has a separate outcome record", func() bool { return len(mesh.recordsOf(res)) == 2 })
+	waittest.Eventually(mesh.t, "the truncated response has a separate outcome record", func() bool { return len(mesh.recordsOf(res)) == 2 })
 	if r := mesh.recordsOf(res); r[1].Kind != audit.KindOutcome || r[1].BytesOut != 5 {
 		t.Errorf("records of the truncated response = %+v, want an outcome with 5 bytes sent", r)
 	}
@@ -91,7 +92,7 @@ func TestDeniedRequestCountsAsRefusalOnlyInDecisionRecord(t *testing.T) {
 	stranger, _ := mesh.signInAs("okta/strangers")
 
 	res := mesh.get("billing.example.com", "/", stranger)
-	mesh.eventually("the request has both a decision and an outcome record", func() bool { return len(mesh.recordsOf(res)) == 2 })
+	waittest.Eventually(mesh.t, "the request has both a decision and an outcome record", func() bool { return len(mesh.recordsOf(res)) == 2 })
 
 	records := mesh.recordsOf(res)
 	decision, outcome := auditfacts.Of(&records[0]), auditfacts.Of(&records[1])
@@ -112,7 +113,7 @@ func TestOnFailureSettingAppliesIfAuditSpoolFillsDuringRequest(t *testing.T) {
 					mesh.auditLog.rejectWith(fault.New(fault.Exhausted, "no room"))
 				})})
 			cookie := mesh.ana()
-			mesh.eventually("a request finishes without an audit record", func() bool {
+			waittest.Eventually(mesh.t, "a request finishes without an audit record", func() bool {
 				mesh.auditLog.rejectWith(nil)
 				res := mesh.get("billing.example.com", "/", cookie)
 				if len(mesh.recordsOf(res)) > 0 { // forwarding took more than 25 ms on a busy machine, so try again

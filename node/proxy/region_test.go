@@ -25,6 +25,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/proxy/tunnel"
 	"github.com/iapmesh/iapmesh/node/state"
 	"github.com/iapmesh/iapmesh/testkit/tier"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // farMesh is a testMesh with additional proxies in other regions. Its server field serves the near proxy,
@@ -510,7 +511,7 @@ allow: [{anyone: true}]
 	}
 
 	// Each of the 12 calls counts on both nodes.
-	mesh.eventually("all calls are open", func() bool { return mesh.live.Stats(nil).Streams >= 24 })
+	waittest.Eventually(mesh.t, "all calls are open", func() bool { return mesh.live.Stats(nil).Streams >= 24 })
 	for i := range 100 {
 		ctx, cancel := context.WithTimeout(t.Context(), patience/4)
 		defer cancel()

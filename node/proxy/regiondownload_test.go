@@ -10,6 +10,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/node/proxy/internal/peerpool"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 func TestSlowDownloadsFromAnotherRegionAreShed(t *testing.T) {
@@ -34,7 +35,7 @@ func TestSlowDownloadsFromAnotherRegionAreShed(t *testing.T) {
 	}
 	admit()
 
-	mesh.eventually("a download is shed", func() bool {
+	waittest.Eventually(mesh.t, "a download is shed", func() bool {
 		return slices.ContainsFunc(mesh.awaitRecords(audit.KindOutcome, 1), func(r audit.Record) bool {
 			return r.Reason == peerpool.ErrShed.Error()
 		})

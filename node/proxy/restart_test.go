@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/node/proxy/drain"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // stoppableProxy is a proxy that runs on a draining listener, as it does in a node.
@@ -235,7 +236,7 @@ func TestNoRequestFailsWhileNodesRestart(t *testing.T) {
 
 	for i := range 4 {
 		enough := sent.Load() + 100
-		mesh.eventually("100 more requests have been answered, or one has failed", func() bool { return sent.Load() > enough || failed.Load() > 0 })
+		waittest.Eventually(mesh.t, "100 more requests have been answered, or one has failed", func() bool { return sent.Load() > enough || failed.Load() > 0 })
 		if err := nodes[i%2].Load().stop(time.Nanosecond); err != nil { // shorter than any request
 			t.Error(err)
 		}

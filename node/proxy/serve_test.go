@@ -28,6 +28,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/signin/session"
 	"github.com/iapmesh/iapmesh/testkit/certtest"
 	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // writePair writes a self-signed certificate for the given DNS names, and its key, to files in dir.
@@ -335,7 +336,7 @@ func TestStoppingNodeClosesWebSockets(t *testing.T) {
 			mesh.ana().String()+"\r\n\r\n"); err != nil {
 		t.Fatal(err)
 	}
-	mesh.eventually("the WebSocket is open", func() bool { return mesh.live.Stats(nil).Streams == 1 })
+	waittest.Eventually(mesh.t, "the WebSocket is open", func() bool { return mesh.live.Stats(nil).Streams == 1 })
 
 	if err := stop(0); err != nil {
 		t.Error(err)

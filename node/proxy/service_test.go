@@ -19,6 +19,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit/auditfacts"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/signin/service"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // servicesYAML defines the service ci, which authenticates with a key or with tokens from a CI platform.
@@ -253,7 +254,7 @@ func TestRefusedTokenIsAuditedWithCallerOnlyIfSignatureIsValid(t *testing.T) {
 		res := s.call(http.MethodGet, host, "Bearer "+token, nil)
 
 		var record audit.Record
-		s.eventually("the refusal is recorded", func() bool {
+		waittest.Eventually(s.t, "the refusal is recorded", func() bool {
 			s.refused.mu.Lock()
 			defer s.refused.mu.Unlock()
 			for _, r := range s.refused.records {

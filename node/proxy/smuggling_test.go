@@ -10,6 +10,8 @@ import (
 	"net/http/httputil"
 	"strings"
 	"testing"
+
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // Headers that a client may not set must be removed from trailers too, because application servers merge
@@ -167,7 +169,7 @@ func TestUnreadBodyIsNotParsedAsRequest(t *testing.T) {
 			}
 
 			if tc.want == http.StatusForbidden {
-				mesh.eventually("the upload is in progress", func() bool { return mesh.live.Stats(nil).Requests == 1 })
+				waittest.Eventually(mesh.t, "the upload is in progress", func() bool { return mesh.live.Stats(nil).Requests == 1 })
 				mesh.revoke(sid)
 			}
 

@@ -17,6 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/node/proxy/tunnel"
 	"github.com/iapmesh/iapmesh/node/signin/session"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // mint returns a session cookie for ana, with the groups finance and staff, after change has modified the
@@ -203,7 +204,7 @@ func TestOpenConnectionSurvivesMFAExpiry(t *testing.T) {
 	}
 
 	before := ageQueries.Load()
-	mesh.eventually("the open connection has been re-evaluated", func() bool { return ageQueries.Load() > before+2 })
+	waittest.Eventually(mesh.t, "the open connection has been re-evaluated", func() bool { return ageQueries.Load() > before+2 })
 	if err := ws.Write(t.Context(), websocket.MessageBinary, []byte("still here")); err != nil {
 		t.Fatal(err)
 	}

@@ -23,6 +23,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/proxy"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // cutWithin is how soon a stream must be closed after it loses access. Closing takes milliseconds, so even
@@ -105,7 +106,7 @@ func TestWebSocketIsProxiedUntilAccessIsLost(t *testing.T) {
 			if o.Status != http.StatusSwitchingProtocols || o.Reason == "" || o.BytesIn == 0 || o.BytesOut == 0 {
 				t.Errorf("outcome record = %+v, want status 101, a reason, and bytes in both directions", o)
 			}
-			mesh.eventually("no stream or request is open", func() bool { s := mesh.live.Stats(nil); return s.Streams+s.Requests == 0 })
+			waittest.Eventually(mesh.t, "no stream or request is open", func() bool { s := mesh.live.Stats(nil); return s.Streams+s.Requests == 0 })
 		})
 	}
 }
@@ -208,10 +209,10 @@ func TestRevocationClosesWebSocketOfStalledClient(t *testing.T) {
 
 	cookie, sid := mesh.signInAs("okta/finance")
 	mesh.webSocket(cookie)
-	mesh.eventually("the WebSocket is open", func() bool { return mesh.live.Stats(nil).Streams == 1 })
+	waittest.Eventually(mesh.t, "the WebSocket is open", func() bool { return mesh.live.Stats(nil).Streams == 1 })
 
 	mesh.revoke(sid)
-	mesh.eventually("the WebSocket is closed", func() bool { return mesh.live.Stats(nil).Streams == 0 })
+	waittest.Eventually(mesh.t, "the WebSocket is closed", func() bool { return mesh.live.Stats(nil).Streams == 0 })
 }
 
 func TestServerSentEventsStreamUntilRevocation(t *testing.T) {
@@ -342,7 +343,7 @@ func TestRevocationAbortsStalledUpload(t *testing.T) {
 			if _, err := feed.Write(make([]byte, 100)); err != nil {
 				t.Fatal(err)
 			}
-			mesh.eventually("the upload is in progress", func() bool { return mesh.live.Stats(nil).Requests == 1 })
+			waittest.Eventually(mesh.t, "the upload is in progress", func() bool { return mesh.live.Stats(nil).Requests == 1 })
 
 			mesh.revoke(sid)
 			select {
@@ -353,7 +354,7 @@ func TestRevocationAbortsStalledUpload(t *testing.T) {
 			case <-time.After(patience):
 				t.Fatal("timed out waiting for the revocation to abort the upload")
 			}
-			mesh.eventually("no request is open", func() bool { return mesh.live.Stats(nil).Requests == 0 })
+			waittest.Eventually(mesh.t, "no request is open", func() bool { return mesh.live.Stats(nil).Requests == 0 })
 		})
 	}
 }

@@ -16,6 +16,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/node/proxy"
 	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // eventApp serves a stream, and sends an event of the next size in the query whenever next yields. The stream is
@@ -101,7 +102,7 @@ func TestIdleEventStreamHoldsNoBuffer(t *testing.T) {
 				must.Get(io.CopyN(io.Discard, mesh.openStream(host, fmt.Sprint(path, "?size=", size)), size))
 			}
 
-			mesh.eventually("the idle streams of "+host+path+" hold no buffers", func() bool {
+			waittest.Eventually(mesh.t, "the idle streams of "+host+path+" hold no buffers", func() bool {
 				return liveCopyBuffers()-before < streams/2
 			})
 		}

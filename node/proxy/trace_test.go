@@ -13,6 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/tracing"
 	"github.com/iapmesh/iapmesh/testkit/otlp"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 const (
@@ -41,7 +42,7 @@ func newTracedMesh(t *testing.T, o options) *tracedMesh {
 func (mesh *tracedMesh) spanOf(res *http.Response) (span otlp.Span) {
 	mesh.t.Helper()
 	id := res.Header.Get("X-Request-Id")
-	mesh.eventually("the span of request "+id+" arrives", func() (found bool) {
+	waittest.Eventually(mesh.t, "the span of request "+id+" arrives", func() (found bool) {
 		span, found = mesh.collector.Find(func(s otlp.Span) bool { return s.Attributes["iapmesh.request_id"] == id })
 		return found
 	})

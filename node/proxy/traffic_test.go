@@ -18,6 +18,7 @@ import (
 	loginprobe "github.com/iapmesh/iapmesh/node/proxy/gateway/probe"
 	"github.com/iapmesh/iapmesh/policy"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // scriptedLogin is a fake gateway. It reads one line with an account and the outcome that the login should
@@ -72,7 +73,7 @@ func TestTrafficStatsCountEachGatewayLoginOnce(t *testing.T) {
 			}
 
 			reader.Window.Until = mesh.awaitRecords(audit.KindDecision, 0)[0].Time.Add(30 * time.Minute)
-			mesh.eventually("5 requests, 2 errors and 1 refusal are counted", func() bool {
+			waittest.Eventually(mesh.t, "5 requests, 2 errors and 1 refusal are counted", func() bool {
 				routes, _ := reader.Totals(t.Context(), func(string) bool { return true })
 				c := routes["db"]
 				return c != nil && c.Requests == 5 && c.Errors == 2 && c.Refused == 1

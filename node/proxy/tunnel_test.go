@@ -15,6 +15,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/proxy/tunnel"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // tcpRoutesYAML adds two TCP routes. The placeholder TCP is replaced with the port of the TCP application.
@@ -223,7 +224,7 @@ func TestTunnelClosesWhenAccessIsLost(t *testing.T) {
 			if o := mesh.awaitRecords("outcome", 1)[0]; o.Reason == "" || o.BytesOut != int64(len(hello)) {
 				t.Errorf("outcome record = %+v, want a reason and %d bytes out", o, len(hello))
 			}
-			mesh.eventually("no stream or request is open", func() bool { s := mesh.live.Stats(nil); return s.Streams+s.Requests == 0 })
+			waittest.Eventually(mesh.t, "no stream or request is open", func() bool { s := mesh.live.Stats(nil); return s.Streams+s.Requests == 0 })
 		})
 	}
 }

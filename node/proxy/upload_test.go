@@ -21,6 +21,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/proxy"
 	"github.com/iapmesh/iapmesh/node/proxy/internal/inflow"
 	"github.com/iapmesh/iapmesh/node/proxy/internal/shed"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // uploadMesh is a mesh whose front proxy has a real listener and a small memory budget. The routes "near"
@@ -123,7 +124,7 @@ func (mesh *uploadMesh) startPaused(ctx context.Context, kind uploadKind, size i
 // waitForFreeMemory waits until the proxy's whole memory budget is available again. It ignores optional
 // memory, which idle connections to another proxy may still hold.
 func (mesh *uploadMesh) waitForFreeMemory(p *proxy.Proxy, memory int64) {
-	mesh.eventually("all memory is free", func() bool {
+	waittest.Eventually(mesh.t, "all memory is free", func() bool {
 		slot, ok := p.Limiter().Acquire(new(shed.Route), memory, 0)
 		slot.Release()
 		return ok
@@ -215,7 +216,7 @@ func TestUploadsAreShedWhenTheApplicationStopsReading(t *testing.T) {
 				t.Errorf("a request to another route failed with %q, want success", result)
 			}
 
-			mesh.eventually("the audit log has the reason for shedding the upload", func() bool {
+			waittest.Eventually(mesh.t, "the audit log has the reason for shedding the upload", func() bool {
 				return slices.ContainsFunc(mesh.awaitRecords(audit.KindOutcome, 0), func(r audit.Record) bool {
 					return strings.Contains(r.Reason, "no room for more request data")
 				})

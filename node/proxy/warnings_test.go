@@ -14,6 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/proxy"
 	"github.com/iapmesh/iapmesh/node/proxy/gate"
 	"github.com/iapmesh/iapmesh/node/proxy/upstream"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // warningsLater creates a new proxy. The returned function advances the proxy's clock by a minute twice,
@@ -170,7 +171,7 @@ func TestRoutesAreProbedUnlessTheyArePassive(t *testing.T) {
 		return nil
 	})
 
-	mesh.eventually("route b is the only failing route", func() bool {
+	waittest.Eventually(mesh.t, "route b is the only failing route", func() bool {
 		got := mesh.near.FailingUpstreams()
 		if len(got) > 0 && got[0].Route != "b" {
 			t.Fatalf("FailingUpstreams = %v, want only route b", got)

@@ -3,22 +3,20 @@ package migrate_test
 import (
 	"context"
 	"encoding/json"
-	"net/url"
 	"path/filepath"
 	"strings"
 	"testing"
 
 	"github.com/google/go-cmp/cmp"
 	"go.etcd.io/etcd/api/v3/mvccpb"
-	"go.etcd.io/etcd/server/v3/embed"
 	"go.etcd.io/etcd/server/v3/etcdserver/api/v3client"
-	"go.uber.org/zap"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/iapmesh/iapmesh/cluster/etcdstore"
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/node"
+	"github.com/iapmesh/iapmesh/testkit/etcdtest"
 	"github.com/iapmesh/iapmesh/testkit/must"
 	"github.com/iapmesh/iapmesh/testkit/tier"
 )
@@ -54,20 +52,10 @@ func (s *sample) etcdDump() (dump etcdDump) {
 // startEtcd runs etcd in this process, with the sample's keys.
 func (s *sample) startEtcd() {
 	s.t.Helper()
-	anyPort := []url.URL{{Scheme: "http", Host: "127.0.0.1:0"}}
-	config := embed.NewConfig()
-	config.Dir, config.UnsafeNoFsync = s.path("etcd"), true
-	config.ListenClientUrls, config.AdvertiseClientUrls = anyPort, anyPort
-	config.ListenPeerUrls, config.AdvertisePeerUrls = anyPort, anyPort
-	config.InitialCluster = config.InitialClusterFromName(config.Name)
-	config.ZapLoggerBuilder = embed.NewZapLoggerBuilder(zap.NewNop())
+	server := etcdtest.Start(s.t, etcdtest.Config{Dir: s.path("etcd")})
+	s.store = node.Store{Engine: "etcd", Endpoints: []string{"http://" + server.Address}}
 
-	server := must.Get(embed.StartEtcd(config))
-	s.t.Cleanup(server.Close)
-	<-server.Server.ReadyNotify()
-	s.store = node.Store{Engine: "etcd", Endpoints: []string{"http://" + server.Clients[0].Addr().String()}}
-
-	client := v3client.New(server.Server)
+	client := v3client.New(server.Etcd.Server)
 	defer client.Close()
 	check(s.t, s.etcdDump().load(s.t.Context(), client))
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 	"github.com/iapmesh/iapmesh/testkit/must"
 	"github.com/iapmesh/iapmesh/testkit/tier"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // floorSample is the sample of the release that feature.Floor names.
@@ -58,7 +59,7 @@ func TestOnlyControlNodesOfStoppedMeshNeedTheFlag(t *testing.T) {
 			m := newMesh(unpack(t, format, "c1", "c2", "c3", "p1"))
 			m.start("c1", "c2")
 			m.ask("renew the administrator", m.renewAdmin, "c1", "c2")
-			m.eventually("both control nodes exclude older releases", func() error {
+			waittest.NoError(m.t, "both control nodes exclude older releases", func() error {
 				if slices.ContainsFunc([]string{"c1", "c2"}, func(name string) bool {
 					return feature.BelowFloor(m.identity(name).FeaturesInUse())
 				}) {
@@ -70,7 +71,7 @@ func TestOnlyControlNodesOfStoppedMeshNeedTheFlag(t *testing.T) {
 			m.allStopped = false
 			m.start("c3", "p1")
 			m.checkSessions("p1")
-			m.eventually("the proxy has the current state", func() error {
+			waittest.NoError(m.t, "the proxy has the current state", func() error {
 				if missing := feature.Missing(feature.Baseline(), m.identity("p1").FeaturesInUse()); len(missing) > 0 {
 					return fmt.Errorf("its node.json lacks %q", missing)
 				}

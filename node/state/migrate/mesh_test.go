@@ -119,11 +119,6 @@ func (m *mesh) stop(names ...string) {
 	}
 }
 
-func (m *mesh) eventually(what string, try func() error) {
-	m.t.Helper()
-	waittest.NoError(m.t, what, try)
-}
-
 // answers requests a path on the application's host with one of the sample's sessions, and returns an error
 // unless the status is want.
 func (m *mesh) answers(proxy, session, path string, want int) error {
@@ -157,7 +152,7 @@ func (m *mesh) responds(proxy string, req *http.Request, want int) error {
 // checkSessions checks that a proxy recognizes ana's cookie and applies the policy to her, and refuses bob.
 func (m *mesh) checkSessions(proxy string) {
 	m.t.Helper()
-	m.eventually("the proxy accepts ana's session", func() error {
+	waittest.NoError(m.t, "the proxy accepts ana's session", func() error {
 		return errors.Join(m.answers(proxy, "ana", "/.iapmesh/user", http.StatusOK),
 			m.answers(proxy, "ana", "/admin/", http.StatusForbidden))
 	})
@@ -190,7 +185,7 @@ func (m *mesh) askAs(p *profile.Profile, what string, f profile.Func, names ...s
 	client := must.Get(p.Dial())
 	defer client.Close()
 
-	m.eventually(what, func() (errs error) {
+	waittest.NoError(m.t, what, func() (errs error) {
 		for _, name := range names {
 			err := client.CallNode(m.t.Context(), "", m.configs[name].Listen.Mesh, f)
 			if err == nil {
@@ -251,7 +246,7 @@ func TestNodesStartFromSampleDataDirectories(t *testing.T) {
 		m := newMesh(s)
 		m.startAndCheck()
 		if s.format == 1 {
-			m.eventually("a new Raft snapshot exists, which 0.1 cannot read", func() error {
+			waittest.NoError(m.t, "a new Raft snapshot exists, which 0.1 cannot read", func() error {
 				if slices.Equal(snapshots, must.Get(filepath.Glob(s.path("c2/raft/snapshots/*[0-9]/state.bin")))) {
 					return errors.New("there is none")
 				}

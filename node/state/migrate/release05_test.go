@@ -24,6 +24,7 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // checkFeaturesOf05 checks that the state that release 0.5 added keeps its meaning.
@@ -111,7 +112,7 @@ func (s *sample) read(file string) []byte { return must.Get(os.ReadFile(s.path(f
 // checkOutboxIsDelivered checks that the sign-in and the sign-out that p1 had queued reach the leader.
 func (m *mesh) checkOutboxIsDelivered(control []string) {
 	m.t.Helper()
-	m.eventually("mia's sign-out has reached p2", func() error {
+	waittest.NoError(m.t, "mia's sign-out has reached p2", func() error {
 		return m.answers("p2", "mia", "/.iapmesh/user", http.StatusUnauthorized)
 	})
 
@@ -146,7 +147,7 @@ func (m *mesh) checkJobToken(file string, want int) {
 	const address = "https://preview.sample.test"
 	req := must.Get(http.NewRequestWithContext(m.t.Context(), http.MethodGet, address, nil))
 	req.Header.Set("Authorization", "Bearer "+string(m.read(file)))
-	m.eventually("p1 gives the expected response to the token in "+file,
+	waittest.NoError(m.t, "p1 gives the expected response to the token in "+file,
 		func() error { return m.responds("p1", req, want) })
 }
 
@@ -206,6 +207,6 @@ func sessionsRenewWithoutLeader(t *testing.T, s *sample) {
 		req.Header.Add("Cookie", session.RenewalCookie+"="+s.Cookies[user+"-renewal"])
 		return m.responds("p1", req, want)
 	}
-	m.eventually("the proxy renews ana's session", func() error { return renews("ana", http.StatusForbidden) })
+	waittest.NoError(m.t, "the proxy renews ana's session", func() error { return renews("ana", http.StatusForbidden) })
 	check(t, errors.Join(renews("lena", http.StatusUnauthorized), renews("mia", http.StatusUnauthorized)))
 }

@@ -17,6 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/rpc"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 	"github.com/iapmesh/iapmesh/testkit/must"
+	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
 
 // checkRetry repeats a deletion that the sample's leader committed. Without its receipt, the call would fail,
@@ -56,7 +57,7 @@ func (m *mesh) checkSignedRevocationIsCommitted() {
 // checkSnapshotTime checks that the leader still knows when the sample's snapshot was saved.
 func (m *mesh) checkSnapshotTime(control []string) {
 	m.t.Helper()
-	m.eventually("a control node exports the time of the last snapshot", func() error {
+	waittest.NoError(m.t, "a control node exports the time of the last snapshot", func() error {
 		for _, name := range control {
 			resp, err := http.Get("http://" + m.configs[name].Listen.Ops + "/metrics")
 			if err != nil {

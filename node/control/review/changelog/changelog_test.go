@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"iter"
 	"math"
-	"net/url"
 	"path/filepath"
 	"runtime"
 	"slices"
@@ -13,8 +12,6 @@ import (
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"go.etcd.io/etcd/server/v3/embed"
-	"go.uber.org/zap"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/iapmesh/iapmesh/cluster/etcdstore"
@@ -25,6 +22,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+	"github.com/iapmesh/iapmesh/testkit/etcdtest"
 	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
@@ -54,24 +52,10 @@ func eachHistory(t testing.TB, f func(name string, changes int, s changelog.Stor
 	must.Do(t, raftstore.RunAlone(t.Context(), raft, "127.0.0.1:1",
 		func(ctx context.Context, s *raftstore.Store) error { return grow(ctx, "raft", s) }))
 
-	etcd := etcdstore.Config{Client: clientv3.Config{Endpoints: []string{startEtcd(t)}}, Prefix: "/mesh/",
+	etcd := etcdstore.Config{Client: clientv3.Config{Endpoints: []string{etcdtest.Start(t, etcdtest.Config{}).Address}}, Prefix: "/mesh/",
 		NodeID: "n-1"}
 	must.Do(t, etcdstore.RunAlone(t.Context(), etcd,
 		func(ctx context.Context, s *etcdstore.Store) error { return grow(ctx, "etcd", s) }))
-}
-
-func startEtcd(t testing.TB) (address string) {
-	t.Helper()
-	c, loopback := embed.NewConfig(), []url.URL{{Scheme: "http", Host: "127.0.0.1:0"}}
-	c.ListenClientUrls, c.AdvertiseClientUrls = loopback, loopback
-	c.ListenPeerUrls, c.AdvertisePeerUrls = loopback, loopback
-	c.Dir, c.InitialCluster, c.UnsafeNoFsync = t.TempDir(), c.InitialClusterFromName(c.Name), true
-	c.ZapLoggerBuilder = embed.NewZapLoggerBuilder(zap.NewNop())
-
-	server := must.Get(embed.StartEtcd(c))
-	t.Cleanup(server.Close)
-	<-server.Server.ReadyNotify()
-	return server.Clients[0].Addr().String()
 }
 
 // writeHistory stores changes to one of ten routes, with only the fields that release 0.2 wrote. The changes
