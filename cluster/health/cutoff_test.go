@@ -5,6 +5,7 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/cluster/health"
+	"github.com/iapmesh/iapmesh/internal/diag/warn"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -26,9 +27,9 @@ func TestWarningsForPartitionedAndStoppedNodesAreNotMerged(t *testing.T) {
 		t.Fatalf("merged warnings = %v, want 3: the region, the cut-off node and the stopped nodes", merged)
 	}
 	for _, w := range merged {
-		running, advice := w.Subject != health.SubjectManyNodes, health.AdviceAbout(w)
+		running, advice := w.Subject != health.SubjectManyNodes, warn.AdviceAbout(w)
 		if w.Code != want[w.Subject] || strings.Contains(w.Text, "running, but cut off") != running ||
-			strings.Contains(advice.Do, "firewall") != running || advice.Urgent != health.AdviceFor(w.Kind).Urgent {
+			strings.Contains(advice.Do, "firewall") != running || advice.Urgent != warn.AdviceFor(w.Kind).Urgent {
 			t.Errorf("warning %v has the advice %v; want its expected code and urgency, and the cut-off text and firewall advice on all but the merged warning",
 				w, advice)
 		}

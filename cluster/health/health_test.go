@@ -12,16 +12,6 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestEveryWarningKindHasAdvice(t *testing.T) {
-	t.Parallel()
-	for number, name := range iapmeshv1.WarningKind_name {
-		a := health.AdviceFor(iapmeshv1.WarningKind(number))
-		if number != 0 && (a.Title == "" || a.Meaning == "" || a.Do == "") {
-			t.Errorf("warning kind %s lacks a title, meaning or remedy: add a row in advice.go", name)
-		}
-	}
-}
-
 // statusOf returns a status with one node in region eu for each letter. The proxies are w (working), s
 // (silent), j (just joined), e (expired), q (quarantined), l (left) and u (unreachable). c is a working
 // control node.

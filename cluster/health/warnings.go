@@ -156,7 +156,7 @@ func silence(s *iapmeshv1.NodeStatus) string {
 // instead of age, because nodes often fail together.
 func Sort(warnings []*iapmeshv1.Warning) {
 	rank := func(w *iapmeshv1.Warning) int {
-		if AdviceFor(w.Kind).Urgent {
+		if warn.AdviceFor(w.Kind).Urgent {
 			return 0
 		}
 		return 1

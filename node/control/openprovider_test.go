@@ -5,9 +5,9 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/iapmesh/iapmesh/cluster/health"
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/diag"
+	"github.com/iapmesh/iapmesh/internal/diag/warn"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/node/resource"
@@ -79,7 +79,7 @@ func TestStoredHazardsRaiseUrgentWarnings(t *testing.T) {
 		shopRoute("pay", "allow: [{groups: [sso/acme]}, {groups: [sso/acme], ips: [10.0.0.0/8]}]"))
 	urgent := func() (got string) {
 		for _, warning := range w.Warnings(t.Context(), w.view()) {
-			if warning.Kind == v1.WarningKind_WARNING_KIND_UNSAFE_RULE && health.AdviceFor(warning.Kind).Urgent {
+			if warning.Kind == v1.WarningKind_WARNING_KIND_UNSAFE_RULE && warn.AdviceFor(warning.Kind).Urgent {
 				got += warning.Subject + " " + warning.Code + ";"
 			}
 		}

@@ -8,8 +8,8 @@ import (
 	"github.com/google/go-cmp/cmp"
 	"google.golang.org/protobuf/testing/protocmp"
 
-	"github.com/iapmesh/iapmesh/cluster/health"
 	"github.com/iapmesh/iapmesh/internal/diag"
+	"github.com/iapmesh/iapmesh/internal/diag/warn"
 	"github.com/iapmesh/iapmesh/keyring"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -25,7 +25,7 @@ func TestUnrecognizedWarningsAreAttributedToReportingNode(t *testing.T) {
 		return slices.DeleteFunc(w.Warnings(t.Context(), w.view()),
 			func(shown *iapmeshv1.Warning) bool { return !strings.Contains(shown.Text, "fan") })
 	}
-	if health.AdviceFor(unrecognized).Urgent {
+	if warn.AdviceFor(unrecognized).Urgent {
 		t.Error("unrecognized warnings are urgent, so any node could raise an urgent warning")
 	}
 

@@ -10,6 +10,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/health"
 	"github.com/iapmesh/iapmesh/internal/diag"
+	"github.com/iapmesh/iapmesh/internal/diag/warn"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -25,9 +26,9 @@ func (h *Hosts) Check(v *state.View, now time.Time, roots *x509.CertPool) (out [
 		text, expires := s.problem(now)
 		switch {
 		case expires:
-			c = area.Finding(object, text, health.AdviceFor(iapmeshv1.WarningKind_WARNING_KIND_CERTIFICATE_EXPIRES).Do)
+			c = area.Finding(object, text, warn.AdviceFor(iapmeshv1.WarningKind_WARNING_KIND_CERTIFICATE_EXPIRES).Do)
 		case text != "":
-			c = area.Finding(object, text, health.AdviceFor(iapmeshv1.WarningKind_WARNING_KIND_CERTIFICATE_MISSING).Do)
+			c = area.Finding(object, text, warn.AdviceFor(iapmeshv1.WarningKind_WARNING_KIND_CERTIFICATE_MISSING).Do)
 		default:
 			object = aboutHosts(diag.CheckCertificateChain, s.hosts...)
 			c = s.checkChain(object, now, s.trustedRoots(v, roots))

@@ -187,7 +187,7 @@ func (n *Node) selfCheckFindings(object string) (out []*iapmeshv1.Check) {
 		w = proto.CloneOf(w) // the node's report shares the original
 		warn.Complete(w)
 		topic := health.About(w.Code, about, w.Objects...)
-		out = append(out, health.AreaWarnings.Finding(topic, w.Text, health.AdviceFor(w.Kind).Do))
+		out = append(out, health.AreaWarnings.Finding(topic, w.Text, warn.AdviceFor(w.Kind).Do))
 	}
 	return out
 }

@@ -1,4 +1,5 @@
-// Package warn fills in the default code and objects of status warnings, and limits their size.
+// Package warn describes each kind of status warning in one table: its advice, its subject, and what nodes
+// may report. It also fills in a warning's default code and objects, and limits its size.
 //
 // A producer sets a code only if the warning's kind has several causes, and lists only the objects that the
 // subject does not already identify.
@@ -10,7 +11,6 @@ import (
 	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/diag"
-	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -45,25 +45,8 @@ func subjectRef(w *iapmeshv1.Warning) string {
 		return diag.Resource(kind).Ref(name)
 	case nodeID.MatchString(w.Subject):
 		return diag.Node.Ref(w.Subject)
-	}
-
-	switch DefaultCode(w.Kind) {
-	case "route", "upstream", "upstream_login":
-		return diag.Route.Ref(w.Subject)
-	case "region_down", "gossip", "ssh_ca":
-		return diag.Region.Ref(w.Subject)
-	case "certificate", "certificate_missing", "certificate_expires":
-		return diag.Host.Ref(w.Subject)
-	case "identity_provider", "sign_in", "no_groups", "user_ids":
-		return diag.IdentityProvider.Ref(w.Subject)
-	case "key_rotation", "join_key":
-		return diag.Key.Ref(w.Subject)
-	case "self_approval", "webhook":
-		return diag.Group.Ref(identity.TemporaryPrefix + w.Subject)
-	case "device_crl":
-		return diag.Resource("DeviceAuthority").Ref(w.Subject)
-	case "owner_profile":
-		return diag.Admin.Ref(w.Subject)
+	case kinds[w.Kind].subject != nil:
+		return kinds[w.Kind].subject(w.Subject)
 	}
 	return ""
 }

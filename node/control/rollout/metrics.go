@@ -7,6 +7,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/iapmesh/iapmesh/cluster/health"
+	"github.com/iapmesh/iapmesh/internal/diag/warn"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -46,7 +47,7 @@ func (m warningMetric) Collect(ch chan<- prometheus.Metric) {
 	counts := map[[3]string]float64{}
 	for _, w := range c.mergeWarnings(status.Warnings, &iapmeshv1.GetStatusRequest{OmitGone: true}) {
 		severity := "warning"
-		if health.AdviceFor(w.Kind).Urgent {
+		if warn.AdviceFor(w.Kind).Urgent {
 			severity = "critical"
 		}
 		subject := w.Subject

@@ -9,7 +9,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/iapmesh/iapmesh/cluster/health"
+	"github.com/iapmesh/iapmesh/internal/diag/warn"
 	"github.com/iapmesh/iapmesh/node/console/internal/statusview"
 	"github.com/iapmesh/iapmesh/node/console/internal/ui"
 	"github.com/iapmesh/iapmesh/node/console/internal/web"
@@ -36,7 +36,7 @@ func (c *providerChecker) showProviders(r *web.Request) (*web.Page, error) {
 	warnings := map[string][]ui.Problem{}
 	for _, w := range r.Status().Warnings {
 		if slices.Contains(statusview.ProviderWarnings, w.Kind) {
-			p := statusview.Problem(r, w, health.AdviceAbout(w))
+			p := statusview.Problem(r, w, warn.AdviceAbout(w))
 			p.Link = ui.Cell{}
 			data.Problems, warnings[w.Subject] = append(data.Problems, p), append(warnings[w.Subject], p)
 		}

@@ -6,6 +6,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/health"
 	"github.com/iapmesh/iapmesh/internal/diag"
+	"github.com/iapmesh/iapmesh/internal/diag/warn"
 	"github.com/iapmesh/iapmesh/internal/text/escape"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/console/internal/statusview"
@@ -51,7 +52,7 @@ func nodeProblems(r *web.Request, n *keyring.Node) []ui.Problem {
 	case n.State == keyring.NodeQuarantined:
 		p.Title, p.Do = n.Name+" is quarantined", "inspect its machine, then release or revoke the node."
 	case s.GetCutOff():
-		a := health.AdviceAbout(&iapmeshv1.Warning{CutOff: true})
+		a := warn.AdviceAbout(&iapmeshv1.Warning{CutOff: true})
 		p.Title, p.Meaning, p.Do = strings.Replace(a.Title, "%s", n.Name, 1), a.Meaning, a.Do
 		_, p.Urgent = outageImpact(r, n)
 		return []ui.Problem{p}

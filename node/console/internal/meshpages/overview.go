@@ -9,6 +9,7 @@ import (
 	"sort"
 
 	"github.com/iapmesh/iapmesh/cluster/health"
+	"github.com/iapmesh/iapmesh/internal/diag/warn"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/console/internal/statusview"
 	"github.com/iapmesh/iapmesh/node/console/internal/trafficview"
@@ -249,7 +250,7 @@ func overviewProblem(r *web.Request, w *iapmeshv1.Warning) ui.Problem {
 		}
 	}
 
-	a := health.AdviceAbout(w)
+	a := warn.AdviceAbout(w)
 	if w.Count > 0 && !w.CutOff && statusview.IsOutage(w) {
 		a.Meaning = proxyOutageImpact(r)
 		a.Do = "restart the nodes. Remove any whose machines are permanently gone."

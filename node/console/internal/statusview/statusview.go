@@ -9,6 +9,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/health"
 	"github.com/iapmesh/iapmesh/internal/diag"
+	"github.com/iapmesh/iapmesh/internal/diag/warn"
 	"github.com/iapmesh/iapmesh/internal/release/compat"
 	"github.com/iapmesh/iapmesh/internal/text/escape"
 	"github.com/iapmesh/iapmesh/node/access"
@@ -18,8 +19,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Problem combines a warning with advice, usually from health.AdviceAbout, and links to its subject.
-func Problem(r *web.Request, w *iapmeshv1.Warning, a health.Advice) ui.Problem {
+// Problem combines a warning with advice, usually from warn.AdviceAbout, and links to its subject.
+func Problem(r *web.Request, w *iapmeshv1.Warning, a warn.Advice) ui.Problem {
 	name, link := escape.Lines(w.Subject), ui.Cell{}
 	if slices.Contains(ProviderWarnings, w.Kind) {
 		link = ui.Cell{Text: "Show the identity providers", Link: "/access/providers"}
@@ -66,7 +67,7 @@ func Problems(r *web.Request, kind diag.Kind, name string) (problems []ui.Proble
 				w = proto.CloneOf(w)
 				w.Subject = name
 			}
-			p := Problem(r, w, health.AdviceAbout(w))
+			p := Problem(r, w, warn.AdviceAbout(w))
 			if w.Subject == name {
 				p.Link = ui.Cell{}
 			}
@@ -87,7 +88,7 @@ func Problems(r *web.Request, kind diag.Kind, name string) (problems []ui.Proble
 // canConcern reports whether an incomplete warning may have omitted objects of the given kind.
 func canConcern(w *iapmeshv1.Warning, kind diag.Kind) bool {
 	return kind == diag.Node || len(kind.Names(w.Objects)) > 0 ||
-		kind == diag.Route && (isAboutRoute(w) || health.AdviceFor(w.Kind).Urgent)
+		kind == diag.Route && (isAboutRoute(w) || warn.AdviceFor(w.Kind).Urgent)
 }
 
 // emergencyOf returns the self-approved request that a warning is about, or nil.
