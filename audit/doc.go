@@ -1,6 +1,6 @@
 // Package audit makes a node's audit log tamper-evident: anyone with the public keys can detect a missing or
 // modified record. It defines the records, the Merkle tree over them (RFC 6962) and the signed checkpoints of
-// that tree, and verifies all three. See docs/decisions/0006-audit-records-are-json-in-the-tree.md.
+// that tree, and verifies all three. See docs/decisions/0006-audit-records-are-merkle-leaves.md.
 //
 // # Writing a log
 //

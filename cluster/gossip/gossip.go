@@ -1,6 +1,6 @@
 // Package gossip detects which nodes are reachable, and spreads small messages (denials) when there is no
-// leader; see docs/decisions/0029-denials-travel-by-gossip.md. It uses hashicorp/memberlist, with one pool
-// per region and a WAN pool of control nodes that connects the regions.
+// leader; see docs/decisions/0029-revocations-spread-by-gossip.md. It uses hashicorp/memberlist, with one
+// pool per region and a WAN pool of control nodes that connects the regions.
 //
 // The package maintains these invariants:
 //   - Gossip never grants access. It only provides addresses, and spreads messages that can be verified

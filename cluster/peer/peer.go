@@ -9,7 +9,7 @@
 // roots.
 //
 // The package also enforces these rules:
-//   - A removed node may only upload its audit log (docs/decisions/0021-a-removed-node-is-told-so.md).
+//   - A removed node may only upload its audit log (docs/decisions/0021-nodes-check-for-their-removal.md).
 //   - If a node's provisioning key restricts source addresses, the node can connect only from those
 //     addresses.
 //   - After each view change, Recheck closes the connections of peers that are no longer trusted.

@@ -14,8 +14,8 @@
 //     file was modified.
 //
 // For how and why this package modifies raft's messages, see
-// docs/decisions/0030-a-control-node-asks-before-it-votes.md and
-// docs/decisions/0032-raft-decides-in-its-main-loop.md.
+// docs/decisions/0030-check-the-log-before-voting.md and
+// docs/decisions/0032-work-around-raft-library-bugs.md.
 //
 // Other packages decide who may connect (the Transport uses cluster/peer's mutual TLS), which nodes become
 // voters and when (node/control), and how to handle a NotLeaderError.

@@ -4,7 +4,7 @@
 // while any trusted node lacks one of them.
 //
 // Once a feature has been used, it stays in use. Nodes older than [Floor] are excluded by the same mechanism.
-// The package does no I/O. See docs/decisions/0051-one-feature-gate.md.
+// The package does no I/O. See docs/decisions/0051-features-are-gated-by-name.md.
 package feature
 
 import (

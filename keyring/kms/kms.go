@@ -2,7 +2,7 @@
 
 // Package kms provides key providers backed by key management services: awskms://, gcpkms://,
 // azurekeyvault:// and hashivault://. Package keyring/seal uses them to encrypt a data directory's data key.
-// See docs/decisions/0017-a-kms-can-open-the-seal.md.
+// See docs/decisions/0017-the-seal-cipher-and-kms.md.
 //
 // The package does not contact a cloud or look for its credentials until a URL for that cloud is opened.
 // Every call has a timeout and a response size limit, and uses TLS unless the service is on the same machine.

@@ -1,5 +1,5 @@
 // Package rotate rotates the provisioning keys assigned to this node on a schedule, and writes the new keys'
-// secrets to a secret store. See docs/decisions/0019-a-rotation-has-two-steps.md.
+// secrets to a secret store. See docs/decisions/0019-store-the-secret-before-activation.md.
 //
 // A rotation has five idempotent steps. The node generates the secret and saves it, encrypted, on its disk.
 // It proposes the public key to the leader; no node can join with the new key yet. It writes the secret to

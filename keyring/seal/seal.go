@@ -1,7 +1,7 @@
 // Package seal encrypts secrets at rest. A Sealer encrypts a node's data directory with a data key, which is
 // protected by a key file or a KMS. A GroupKey encrypts the secrets that several nodes share, and is itself
 // encrypted with HPKE for each member of the recipient group. See
-// docs/decisions/0017-a-kms-can-open-the-seal.md.
+// docs/decisions/0017-the-seal-cipher-and-kms.md.
 //
 // There is no mesh-wide data key, so a stolen disk exposes at most its own data. Data can be decrypted only
 // with the same context, or the same name and version, that it was encrypted with. This package does not log,

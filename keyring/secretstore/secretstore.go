@@ -1,6 +1,6 @@
 // Package secretstore stores the secret of a provisioning key in a file, through a command, or in a secret
 // manager. Package keyring/rotate decides when a key is rotated and what happens to the old key; see
-// docs/decisions/0019-a-rotation-has-two-steps.md.
+// docs/decisions/0019-store-the-secret-before-activation.md.
 //
 // The package maintains these invariants. Put returns nil only once the secret is stored and, if the store is
 // readable, has been read back. Storing the same secret twice is harmless. The secret goes only to the store,

@@ -32,7 +32,7 @@ import (
 
 // On a route with an ssh://, postgres:// or mysql:// upstream, the tunnel terminates at a gateway instead of
 // the application. The gateway runs in the node that connects to the application
-// (docs/decisions/0061-gateways-behind-the-tunnel.md).
+// (docs/decisions/0061-tcp-uses-a-websocket-tunnel.md).
 
 // newGateways returns the gateways, keyed by upstream URL scheme.
 func (p *Proxy) newGateways() map[string]gateway.Func {

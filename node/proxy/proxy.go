@@ -5,14 +5,14 @@
 //
 // The package maintains these invariants. A request goes either to its application or to a proxy in the
 // application's region (region.go). The application receives exactly the path that was authorized
-// (docs/decisions/0023-a-rule-holds-for-all-spellings.md), except for the prefix that the route replaces.
+// (docs/decisions/0023-path-rules-cover-all-spellings.md), except for the prefix that the route replaces.
 // Headers that identify the user to an application are never taken from the client.
 //
 // With forward authentication, an ingress asks whether a request is allowed and then forwards it itself. The
 // steps are the same; ask.go parses the check and writes its response.
 //
-// Other packages handle signing in (SignIn), session validation (node/signin/session), authorizing, recording and
-// terminating requests (node/proxy/gate), and the assertions that applications verify
+// Other packages handle signing in (SignIn), session validation (node/signin/session), authorizing, recording
+// and terminating requests (node/proxy/gate), and the assertions that applications verify
 // (node/proxy/assertion).
 package proxy
 

@@ -15,7 +15,7 @@ import (
 
 // Browsers send no session cookie with a form from another site, such as the SAML response for an
 // application's own sign-in. If the route trusts that site, our page posts the form again, and the cookie
-// comes with it (docs/decisions/0117-a-trusted-form-is-posted-again.md).
+// comes with it (docs/decisions/0117-trusted-forms-are-reposted.md).
 //
 // The page requires a top-level navigation from a trusted Origin, so browsers without Sec-Fetch-* headers
 // never get it. Referer does not count, because it survives redirects through untrusted sites. Redirect

@@ -15,7 +15,7 @@ import (
 // Servers disagree about how to interpret a path that still contains an escape after decoding, or that is not
 // valid UTF-8. For example, Jenkins reads /%2561dmin as /%61dmin, while an application behind a second
 // decoding proxy reads it as /admin. A route that accepts such paths cannot know how its application behaves,
-// so its rules must allow every result (docs/decisions/0023-a-rule-holds-for-all-spellings.md).
+// so its rules must allow every result (docs/decisions/0023-path-rules-cover-all-spellings.md).
 //
 // For unusual encodings, the proxy applies known decoding steps in every order, because a fixed list would
 // miss chains of servers.

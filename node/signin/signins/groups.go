@@ -17,7 +17,7 @@ import (
 
 // The audit record of an allowed request does not list the user's groups, because that would add cost to
 // every request. Instead, the leader records the groups once per session, and again when they change
-// (docs/decisions/0047-a-request-can-be-decided-again.md).
+// (docs/decisions/0047-requests-can-be-evaluated-again.md).
 
 // maxRecorded is the maximum size of an identity, in bytes. It exceeds what a session can hold, so only a
 // compromised proxy would send more.

@@ -15,7 +15,7 @@ import (
 //
 // Release 0.2 requested the NameID format "unspecified" from every SAML provider. Later releases request no
 // format, and the provider may then send a different ID, which a block would miss. An upgraded mesh therefore
-// keeps the behavior of the release that it last ran. See docs/decisions/0067-a-block-follows-the-person.md.
+// keeps the behavior of the release that it last ran. See docs/decisions/0067-a-block-matches-the-email.md.
 //
 // Releases 0.2 and 0.3 wrote no record, so the release is inferred from the features in the nodes' records,
 // which only a leader of 0.3 or later stores. The conversion must precede any write of a node's record. It

@@ -11,7 +11,7 @@ import (
 
 // When a connection ends, the gateway cancels the running statement before it closes the server connection. A
 // pooler knows only the keys of connected clients, and only the original connection can show whether the
-// statement has stopped (docs/decisions/0114-cancels-are-proved-and-handshakes-finished.md).
+// statement has stopped (docs/decisions/0114-verify-cancels-and-finish-handshakes.md).
 
 const (
 	// confirmWithin is how long to wait for a canceled statement to stop. It is short because PgBouncer ignores

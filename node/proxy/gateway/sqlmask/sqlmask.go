@@ -1,5 +1,5 @@
 // Package sqlmask keeps passwords out of the SQL text shown in the audit log
-// (docs/decisions/0115-owners-get-the-text-of-a-masked-statement.md).
+// (docs/decisions/0115-owners-can-read-masked-statements.md).
 //
 // There are three possible outcomes:
 //

@@ -1,6 +1,6 @@
 // Package batch coalesces nearly simultaneous writes to a connection into one system call. Without it, Go's
 // HTTP/2 server writes each response's header and body separately
-// (docs/decisions/0049-net-http-reads-all-requests.md).
+// (docs/decisions/0049-parse-http-with-net-http.md).
 //
 // Invariants. Bytes are sent in the order in which they were written. They never wait for a timer, only for
 // runnable goroutines. A connection buffers at most 64 KiB, and has no buffer while it is idle. A write

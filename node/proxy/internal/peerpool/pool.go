@@ -1,5 +1,5 @@
 // Package peerpool manages a proxy's connections to one proxy in another region, and chooses the connection
-// for each request (docs/decisions/0041-requests-for-another-region-go-over-a-proxy-there.md).
+// for each request (docs/decisions/0041-cross-region-requests-use-a-proxy.md).
 //
 //   - Most requests use a lane, which is one of several HTTP/2 connections (lane.go). A response's
 //     flow-control window grows if it limits a download (transfer.go, window.go).

@@ -1,6 +1,6 @@
 // Package repost makes a browser post a form a second time, from a page on the form's target site. Browsers
 // do not send SameSite=Lax cookies with a cross-site form, such as a SAML response, but they do send them
-// with the second post (docs/decisions/0117-a-trusted-form-is-posted-again.md).
+// with the second post (docs/decisions/0117-trusted-forms-are-reposted.md).
 //
 // The second post goes to the same URL as the first, with the same names and values, byte for byte and in the
 // same order. A form that a browser would alter is rejected. Errors never contain form data.
