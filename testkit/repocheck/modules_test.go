@@ -49,7 +49,7 @@ func TestMakeBuildAndTestSkipIngressController(t *testing.T) {
 	if _, err := exec.LookPath("make"); err != nil {
 		t.Skip("make is not installed")
 	}
-	must.Get(fs.ReadFile(repo, "Makefile")) // so that a change invalidates the cached result
+	makefiles(t) // so that a change invalidates the cached result
 
 	for line := range strings.Lines(makeScript(t, "build dev test bench race")) {
 		if strings.Contains(line, ingressModule) {

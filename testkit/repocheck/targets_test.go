@@ -34,7 +34,7 @@ func TestEveryTestIsRunByMakeTarget(t *testing.T) {
 	if _, err := exec.LookPath("make"); err != nil {
 		t.Skip("make is not installed")
 	}
-	must.Get(fs.ReadFile(repo, "Makefile")) // so that a change invalidates the cached result
+	makefiles(t) // so that a change invalidates the cached result
 
 	ci, all := dryRun(t, "check"), dryRun(t, "test-all")
 	var outer []testCommand
@@ -117,6 +117,16 @@ func dryRun(t *testing.T, args string) []testCommand {
 	return parseCommands(makeScript(t, args))
 }
 
+// makefiles returns the Makefile and the files that it includes.
+func makefiles(t *testing.T) fstest.MapFS {
+	t.Helper()
+	files := fstest.MapFS{}
+	for _, name := range strings.Fields("Makefile " + findInRepo(t, "Makefile", `(?m)^include (.+)$`)) {
+		files[name] = &fstest.MapFile{Data: must.Get(fs.ReadFile(repo, name))}
+	}
+	return files
+}
+
 // makeScript returns all commands that make would run for the arguments.
 func makeScript(t *testing.T, args string) string {
 	t.Helper()
@@ -196,7 +206,7 @@ func TestMakeRefusesCheckoutPathWithSpaces(t *testing.T) {
 		t.Skip("make is not installed")
 	}
 	checkout := filepath.Join(t.TempDir(), "iapmesh copy")
-	must.Do(t, os.CopyFS(checkout, fstest.MapFS{"Makefile": {Data: must.Get(fs.ReadFile(repo, "Makefile"))}}))
+	must.Do(t, os.CopyFS(checkout, makefiles(t)))
 
 	for _, target := range []string{"docs", "mcp", "kubernetes"} {
 		// The checkout has no other files, so make must pretend that the prerequisites exist.
