@@ -194,6 +194,7 @@ func TestParseRejectsInvalidInput(t *testing.T) {
 		"wrong type":            {"kind: Route\nname: r\nhosts: {a: b}\n", "m.yaml:3:9: hosts: must be a list"},
 		"no YAML":               {"kind: [Zone\n", "m.yaml"},
 		"UTF-16 without a BOM":  {"k\x00i\x00n\x00d\x00", "save the file as UTF-8"},
+		"UTF-8 after UTF-16":    {"\xff\xfe#\x00\nkind: Zone\nname: a\n", "save the file as UTF-8"},
 		"UTF-16 after UTF-8":    {"kind: Zone\nname: a\n#\x00\n\x00", "save the file as UTF-8"},
 		"no UTF-8":              {"kind: Zone\nname: \xff\n", "not UTF-8"},
 		"alias":                 {bomb, "m.yaml:3:11: anchors, aliases"},

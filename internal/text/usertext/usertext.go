@@ -27,13 +27,23 @@ var lineBreaks = strings.NewReplacer("\r\n\uFEFF", "\n", "\n\uFEFF", "\n", "\r\n
 // Decode removes a BOM, converts UTF-16 to UTF-8 if the BOM says so, and converts line endings to "\n". It
 // keeps other bytes, even if they are not valid UTF-8, so that the caller's parser rejects them.
 func Decode(data []byte) []byte {
+	if hasUTF8AfterUTF16(data) {
+		return data
+	}
 	text, _, _ := transform.Bytes(xunicode.BOMOverride(transform.Nop), data) // these decoders never fail
 	return []byte(lineBreaks.Replace(string(text)))
 }
 
+// hasUTF8AfterUTF16 reports whether a UTF-16 file ends as no UTF-16 text does. Appended UTF-8 would decode as
+// Chinese characters without any error, and so garble a secret, or hide a deny rule in a comment.
+func hasUTF8AfterUTF16(data []byte) bool {
+	n := len(data)
+	return n > 2 && data[0] >= 0xfe && (n%2 != 0 || data[n-1] == '\n' && data[n-2] != 0)
+}
+
 // Secret decodes a secret if it is text, and returns a binary secret unchanged.
 func Secret(data []byte) (value []byte, isText bool) {
-	text := Decode(data)
+	text := bytes.ReplaceAll(Decode(data), []byte("\uFEFF"), nil)
 	if !utf8.Valid(text) || bytes.ContainsFunc(text, func(r rune) bool {
 		return unicode.IsControl(r) && r != '\n' && r != '\t'
 	}) {
@@ -41,7 +51,7 @@ func Secret(data []byte) (value []byte, isText bool) {
 	}
 
 	// Most random bytes are valid UTF-16, but real UTF-16 text has a zero byte for each ASCII character.
-	if !utf8.Valid(data) && (bytes.Count(data, []byte{0}) < (len(data)-2)/4 || len(data)%2 != 0) {
+	if !utf8.Valid(data) && bytes.Count(data, []byte{0}) < (len(data)-2)/4 {
 		return data, false
 	}
 	return text, true

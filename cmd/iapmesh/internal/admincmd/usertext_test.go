@@ -15,6 +15,7 @@ func TestSecretValueNormalizesTextAndKeepsBinary(t *testing.T) {
 	for file, want := range map[string]string{
 		"\uFEFFa b \r\n":                 "a b",
 		"\xff\xfea\x00b\x00\r\x00\n\x00": "ab",
+		"\uFEFFa\uFEFFb":                 "ab",
 		"\x80\x01 \r\n":                  "\x80\x01 \r\n",
 	} {
 		if got, err := secretValue(c, "f", []byte(file)); err != nil || string(got) != want {
@@ -28,6 +29,7 @@ func TestSecretValueRefusesTextInUnsupportedEncoding(t *testing.T) {
 	for name, file := range map[string]string{
 		"UTF-16 without a BOM": "a\x00b\x00",
 		"UTF-16 after UTF-8":   "ab\n\xff\xfec\x00d\x00",
+		"UTF-8 after UTF-16":   "\xff\xfea\x00b\x00c\x00d\x00efg\n",
 		"UTF-32":               "\xff\xfe\x00\x00a\x00\x00\x00",
 	} {
 		_, err := secretValue(cli.New(strings.NewReader(""), io.Discard, io.Discard), "f", []byte(file))
