@@ -132,8 +132,7 @@ func (f *Filter) readings() []Filter {
 	case network.IsValid():
 		return []Filter{{Source: network}}
 	case f.Text[0] == '/':
-		path, _, _ := strings.Cut(f.Text, "?") // records have no query
-		return []Filter{{Path: path}}
+		return []Filter{{Path: f.Text}}
 	}
 
 	keys := setOf(f.textKeys)

@@ -19,13 +19,19 @@ const (
 // as in "/invoices;jsessionid=".
 func endsSegment(b byte) bool { return b == '/' || b == ';' }
 
-// spellings returns the forms in which records hold a path that a user has copied from a URL. A record has
-// the decoded path, unless the request was refused for its path.
+// spellings returns the forms in which records may hold a path that a user has copied from a URL. A record
+// has no query, and has the decoded path unless the request was refused for its path.
 func spellings(asked string) []string {
-	if decoded, err := url.PathUnescape(asked); err == nil && decoded != asked {
-		return []string{asked, decoded}
+	sent := asked
+	if i := strings.IndexAny(asked, "?#"); i >= 0 {
+		sent = asked[:i]
 	}
-	return []string{asked}
+
+	decoded, err := url.PathUnescape(sent)
+	if err != nil {
+		decoded = sent
+	}
+	return slices.Compact([]string{asked, sent, decoded})
 }
 
 // matchesPath reports whether a record's path is at or below any spelling of f.Path.

@@ -80,7 +80,7 @@ func TestSearchFindsPathAsBrowserShowsIt(t *testing.T) {
 		for asked, want := range map[string]string{
 			"/a%20b": "/a b/c", "/caf%C3%A9": "/café", "/100%25": "/100%", "/100%": "/100%", "/a%2Fb": "/a%2Fb",
 		} {
-			for _, f := range []collect.Filter{{Path: asked}, {Text: asked + "?x=1"}, {Text: "https://wiki.example.com" + asked}} {
+			for _, f := range []collect.Filter{{Path: asked}, {Path: asked + "?x=1"}, {Text: asked + "#f"}, {Text: "https://wiki.example.com" + asked}} {
 				if got := entries(t, a.Aggregator, f); len(got) != 1 || got[0].Record.Path != want {
 					t.Errorf("%s: path %q, text %q: got %v, want the request for %s", stage, f.Path, f.Text,
 						summarizeEntries(got), want)

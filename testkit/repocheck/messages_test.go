@@ -60,7 +60,6 @@ var matchExceptions = []matchException{
 	{"audit/complete.go", "saysGroupsUnknown", 1, "a denial of a user whose groups were unknown"},
 
 	// Data that only looks like a message.
-	{"audit/collect/filter.go", "readings", 1, "the text that a user searches for"},
 	{"audit/collect/filter.go", "textAsURL", 1, "the text that a user searches for"},
 	{"cmd/iapmesh/internal/admincmd/doctor.go", "checkStatus", 1, "a command line"},
 	{"audit/auditfacts/lacks.go", "countMayRepeat", 1, "the code under which refusals are counted"},
