@@ -8,7 +8,6 @@ import (
 	"io"
 	"os"
 	"strconv"
-	"strings"
 	"unicode"
 	"unicode/utf8"
 
@@ -21,9 +20,6 @@ import (
 // maxFile limits how many bytes ReadFile reads. A bundle of all public root CAs is about 250 KiB.
 const maxFile = 16 << 20
 
-// lineBreaks normalizes line endings, and drops the BOMs that cat leaves between files.
-var lineBreaks = strings.NewReplacer("\r\n\uFEFF", "\n", "\n\uFEFF", "\n", "\r\n", "\n", "\r", "\n")
-
 // Decode removes a BOM, converts UTF-16 to UTF-8 if the BOM says so, and converts line endings to "\n". It
 // keeps other bytes, even if they are not valid UTF-8, so that the caller's parser rejects them.
 func Decode(data []byte) []byte {
@@ -31,7 +27,14 @@ func Decode(data []byte) []byte {
 		return data
 	}
 	text, _, _ := transform.Bytes(xunicode.BOMOverride(transform.Nop), data) // these decoders never fail
-	return []byte(lineBreaks.Replace(string(text)))
+
+	// Files that cat has joined have a BOM after a line break.
+	for _, lineBreak := range [][]byte{[]byte("\r\n"), []byte("\r"), []byte("\n\uFEFF")} {
+		if bytes.Contains(text, lineBreak) { // ReplaceAll would copy the text in any case
+			text = bytes.ReplaceAll(text, lineBreak, []byte("\n"))
+		}
+	}
+	return text
 }
 
 // hasUTF8AfterUTF16 reports whether a UTF-16 file ends as no UTF-16 text does. Appended UTF-8 would decode as
