@@ -13,7 +13,7 @@ import (
 
 	"google.golang.org/grpc"
 
-	"github.com/iapmesh/iapmesh/cluster/health"
+	"github.com/iapmesh/iapmesh/internal/diag/warn"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 	"github.com/iapmesh/iapmesh/testkit/certtest"
 	"github.com/iapmesh/iapmesh/testkit/must"
@@ -36,7 +36,7 @@ func awaitWarnings(t *testing.T, mesh *nodetest.Mesh, want ...string) {
 		got = status.GetWarnings()
 		return err == nil && slices.EqualFunc(got, want, func(w *iapmeshv1.Warning, want string) bool {
 			kind, text, _ := strings.Cut(want, " ")
-			return health.KindName(w.Kind) == kind && strings.Contains(w.Text, text)
+			return warn.DefaultCode(w.Kind) == kind && strings.Contains(w.Text, text)
 		})
 	})
 }

@@ -9,6 +9,7 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/iapmesh/iapmesh/cluster/health"
+	"github.com/iapmesh/iapmesh/internal/diag/warn"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -41,7 +42,7 @@ func statusOf(nodes string) *iapmeshv1.Status {
 
 func kinds(s *iapmeshv1.Status) (out []string) {
 	for _, w := range s.Warnings {
-		out = append(out, health.KindName(w.Kind)+" "+w.Subject)
+		out = append(out, warn.DefaultCode(w.Kind)+" "+w.Subject)
 	}
 	return out
 }

@@ -3,6 +3,7 @@ package health
 import (
 	"cmp"
 
+	"github.com/iapmesh/iapmesh/internal/diag/warn"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -22,7 +23,7 @@ const (
 func ForReport(warnings []*iapmeshv1.Warning) (out []*iapmeshv1.Warning) {
 	count, omitted := map[iapmeshv1.WarningKind]int{}, map[string]bool{}
 	for _, w := range warnings {
-		code := phrase.Clip(cmp.Or(w.GetCode(), KindName(w.GetKind())), maxReportedName)
+		code := phrase.Clip(cmp.Or(w.GetCode(), warn.DefaultCode(w.GetKind())), maxReportedName)
 		count[w.GetKind()]++
 		if w == nil || count[w.Kind] > maxReportedOfKind || len(out) == MaxReported {
 			omitted[code] = true

@@ -177,8 +177,5 @@ func compareSince(a, b *iapmeshv1.Warning) int {
 	return a.GetSince().AsTime().Compare(b.GetSince().AsTime())
 }
 
-// KindName returns the name of a kind as used in metrics and docs, such as "node_down".
-func KindName(kind iapmeshv1.WarningKind) string { return warn.DefaultCode(kind) }
-
 // Some formats the first three names, followed by a count of the rest.
 func Some(names []string) string { return phrase.Some(names, 3) }

@@ -8,7 +8,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/iapmesh/iapmesh/cluster/health"
+	"github.com/iapmesh/iapmesh/internal/diag/warn"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -75,7 +75,7 @@ func TestEveryWarningKindHasOutageTestOrExemption(t *testing.T) {
 
 	tests := namesOfTests(t)
 	for number := range iapmeshv1.WarningKind_name {
-		kind := health.KindName(iapmeshv1.WarningKind(number))
+		kind := warn.DefaultCode(iapmeshv1.WarningKind(number))
 		reason, excused := kindsWithoutOutage[kind]
 		switch {
 		case number == 0:

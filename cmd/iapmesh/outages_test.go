@@ -9,8 +9,8 @@ import (
 
 	"google.golang.org/protobuf/encoding/protojson"
 
-	"github.com/iapmesh/iapmesh/cluster/health"
 	"github.com/iapmesh/iapmesh/internal/diag"
+	"github.com/iapmesh/iapmesh/internal/diag/warn"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 	"github.com/iapmesh/iapmesh/testkit/nodetest"
 	"github.com/iapmesh/iapmesh/testkit/tier"
@@ -118,7 +118,7 @@ func (o outage) isNamedBy(warnings []*iapmeshv1.Warning) bool {
 	for _, cause := range o.causes {
 		kind, text, _ := strings.Cut(cause, " ")
 		if !slices.ContainsFunc(warnings, func(w *iapmeshv1.Warning) bool {
-			return health.KindName(w.Kind) == kind && strings.Contains(w.Text, text)
+			return warn.DefaultCode(w.Kind) == kind && strings.Contains(w.Text, text)
 		}) {
 			return false
 		}

@@ -6,6 +6,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/health"
 	"github.com/iapmesh/iapmesh/internal/diag"
+	"github.com/iapmesh/iapmesh/internal/diag/warn"
 	"github.com/iapmesh/iapmesh/internal/release/compat"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -62,7 +63,7 @@ func checkKeys(v *state.View, untried map[string]bool, now time.Time) (out []*ia
 	warned := map[string]bool{}
 	for _, w := range health.JoinKeyWarnings(v.Keyring, now) {
 		warned[w.Subject] = true
-		key := health.About(health.KindName(w.Kind), "key "+v.Keyring.Keys[w.Subject].Name, diag.Key.Ref(w.Subject))
+		key := health.About(warn.DefaultCode(w.Kind), "key "+v.Keyring.Keys[w.Subject].Name, diag.Key.Ref(w.Subject))
 		out = append(out, area.Finding(key, w.Text, compat.VerbFirst(w.Command)))
 	}
 

@@ -9,7 +9,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/iapmesh/iapmesh/cluster/health"
+	"github.com/iapmesh/iapmesh/internal/diag/warn"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/checks/expiry"
@@ -44,7 +44,7 @@ func expect(t *testing.T, got []*iapmeshv1.Warning, patterns ...string) {
 
 	for i, pattern := range patterns {
 		kind, text, _ := strings.Cut(pattern, " ")
-		if health.KindName(got[i].Kind) != kind || !strings.Contains(got[i].Text, text) {
+		if warn.DefaultCode(got[i].Kind) != kind || !strings.Contains(got[i].Text, text) {
 			t.Errorf("warning = %v, want %q", got[i], pattern)
 		}
 	}

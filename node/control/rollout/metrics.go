@@ -6,7 +6,6 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"github.com/iapmesh/iapmesh/cluster/health"
 	"github.com/iapmesh/iapmesh/internal/diag/warn"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -54,7 +53,7 @@ func (m warningMetric) Collect(ch chan<- prometheus.Metric) {
 		if n := c.view.Keyring.Node(subject); n != nil {
 			subject = n.Name
 		}
-		counts[[3]string{health.KindName(w.Kind), subject, severity}] += float64(max(w.Count, 1))
+		counts[[3]string{warn.DefaultCode(w.Kind), subject, severity}] += float64(max(w.Count, 1))
 	}
 
 	for labels, count := range counts {
