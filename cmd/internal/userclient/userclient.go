@@ -31,6 +31,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fetch"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/page"
+	"github.com/iapmesh/iapmesh/internal/wire/localhost"
 	"github.com/iapmesh/iapmesh/node/proxy/gateway/kubernetes"
 	"github.com/iapmesh/iapmesh/node/signin/login"
 	"github.com/iapmesh/iapmesh/node/signin/offline"
@@ -508,7 +509,7 @@ func (c Client) explain(err error) error {
 func (c Client) httpClient() *http.Client {
 	transport := &http.Transport{Proxy: http.ProxyFromEnvironment, ForceAttemptHTTP2: true}
 	transport.DialContext = func(ctx context.Context, network, address string) (net.Conn, error) {
-		if host, port, err := net.SplitHostPort(address); err == nil && strings.HasSuffix(host, ".localhost") {
+		if host, port, err := net.SplitHostPort(address); err == nil && localhost.IsName(host) {
 			address = net.JoinHostPort("127.0.0.1", port)
 		}
 		// The dialer divides its timeout among the host's addresses, so that a dead proxy cannot use all of it.

@@ -18,6 +18,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/fetch"
+	"github.com/iapmesh/iapmesh/internal/wire/localhost"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/resource/shorthand"
 )
@@ -193,13 +194,10 @@ func (p *Plan) isOwnAddress(u *url.URL) bool {
 	}
 
 	host := strings.TrimSuffix(strings.ToLower(u.Hostname()), ".")
-	if host == "localhost" {
-		host = "127.0.0.1"
-	}
 	listen, _, _ := net.SplitHostPort(p.ListenProxy)
 	listensOnAll := listen == "" || net.ParseIP(listen).IsUnspecified()
 	return slices.Contains([]string{p.Host, p.SignInHost, listen}, host) ||
-		listensOnAll && net.ParseIP(host).IsLoopback()
+		localhost.Is(host) && (listensOnAll || host == "localhost" && localhost.Is(listen))
 }
 
 const groupsScopeRejected = "the provider did not accept the groups scope: allow the groups scope for the " +
