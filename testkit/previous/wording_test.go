@@ -1,4 +1,4 @@
-package wording_test
+package previous_test
 
 import (
 	"testing"
