@@ -411,19 +411,21 @@ func (f *forgottenRecords) denials(records []audit.Record) []keyring.Denial {
 		writers[r.Node] = true
 	}
 
-	lostValues := map[string]bool{}
-	for id := range f.lacking {
-		lostValues[f.records[id].Detail["value"]] = true
-	}
-
-	out := backup.FromRecords(slices.DeleteFunc(slices.Clone(records), func(r audit.Record) bool {
-		// Replaying an unblock revokes the user's sessions, so skip it unless a lost commit concerns that user.
-		if r.Detail["action"] == "revocation.lift" {
-			return !lostValues[r.Detail["value"]]
+	var replayed []audit.Record
+	for _, r := range records {
+		switch r.Detail["action"] {
+		case "key.rotate", "key.approve", "key.close-proposal":
+			continue // the successor key was lost with the rotation, so the old key is still needed
+		case "revocation.lift":
+			// An unblock also ends the earlier sessions. If the leader has its commit, they have ended already,
+			// and repeating that would end the sessions since then.
+			if _, lost := f.lacks(r); !lost {
+				r = r.With("unblocked", "")
+			}
 		}
-		// Skip key rotations: the successor key was lost with the rotation, so the old key is still needed.
-		return slices.Contains([]string{"key.rotate", "key.approve", "key.close-proposal"}, r.Detail["action"])
-	}), writers)
+		replayed = append(replayed, r)
+	}
+	out := backup.FromRecords(replayed, writers)
 
 	// Add session revocations, which backup.FromRecords omits because a restore invalidates all sessions
 	// anyway.

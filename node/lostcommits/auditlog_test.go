@@ -180,12 +180,33 @@ func TestReplayDoesNotRepeatRevocationForAlreadyCommittedUnblock(t *testing.T) {
 				"kind": "subject", "block": "yes", "unblocked": "yes"}}
 	}
 
-	denials := lostcommits.ReplayedDenials(began,
+	denials := new(lostcommits.Restorer).ReplayedDenials(began,
 		record("revocation.lift", "dev/ana", 30), // the leader has this commit, but not the next two
 		record("revoke.user", "dev/eve", 41),
 		record("revocation.lift", "dev/eve", 42))
 
 	if len(denials) != 1 || denials[0].Value != "dev/eve" || denials[0].Block {
 		t.Errorf("denials = %+v, want only a revocation of dev/eve without a block", denials)
+	}
+}
+
+// Every leader searches the audit log, until an administrator has reviewed the lost commits.
+func TestLaterLeaderDoesNotRevokeUserWhoseLostBlockWasLifted(t *testing.T) {
+	t.Parallel()
+	began := txn.Inherited{Revision: revision.Revision{Epoch: 2, Index: 10}, Since: time.Now()}
+	record := func(action, at string, age time.Duration) audit.Record {
+		return audit.Record{Node: "n-control", Time: began.Since.Add(-age), Detail: map[string]string{
+			"action": action, "value": "dev/eve", "revision": at, "kind": "subject", "block": "yes", "unblocked": "yes"}}
+	}
+	block, unblock := record("revoke.user", "1.41", time.Hour), record("revocation.lift", "2.5", time.Minute)
+	restorer := lostcommits.Restorer{Config: lostcommits.Config{
+		EtcdLacks: func(at revision.Revision) bool { return at.Epoch == 1 && at.Index > 40 },
+	}}
+
+	if denials := restorer.ReplayedDenials(began, block); len(denials) != 1 || !denials[0].Block {
+		t.Errorf("denials before the unblock = %+v, want the block", denials)
+	}
+	if denials := restorer.ReplayedDenials(began, block, unblock); len(denials) != 0 {
+		t.Errorf("denials after the unblock = %+v, want none", denials)
 	}
 }

@@ -44,10 +44,10 @@ func RestoredDenials(
 }
 
 // ReplayedDenials returns the denials that a leader derives from records, without verifying them.
-func ReplayedDenials(began txn.Inherited, records ...audit.Record) []keyring.Denial {
-	f := (&Restorer{}).newForgottenRecords(began, nil)
-	for i, r := range records {
-		f.take(audit.ID{Node: r.Node, Seq: uint64(i)}, r)
+func (r *Restorer) ReplayedDenials(began txn.Inherited, records ...audit.Record) []keyring.Denial {
+	f := r.newForgottenRecords(began, nil)
+	for i, record := range records {
+		f.take(audit.ID{Node: record.Node, Seq: uint64(i)}, record)
 	}
 	return f.denials(slices.Collect(maps.Values(f.records)))
 }
