@@ -172,6 +172,39 @@ func TestRestartedControlNodeIsReadyOnlyAfterCatchingUp(t *testing.T) {
 	}
 }
 
+// On an overloaded machine, a node's first calls time out although the leader is healthy.
+func TestRestartedNodeIsNotReadyJustBecauseItsFirstCallsTimeOut(t *testing.T) {
+	t.Parallel()
+	mesh := startWithStableLeader(t)
+	voter := mesh.Follower()
+	ana := voter.SignIn("ana@example.com")
+	voter.Stop()
+	mesh.RevokeWithoutWaiting(ana)
+
+	var heals []func()
+	for _, other := range mesh.Regions() {
+		if other != voter {
+			heals = append(heals, mesh.CutLink(other.Name, voter.Name), mesh.CutLink(voter.Name, other.Name))
+		}
+	}
+	voter.Start()
+	mesh.Eventually("the first calls have timed out", func() bool {
+		status, why := voter.Health()
+		if status == http.StatusOK {
+			t.Fatal("the node is ready without the revocation, want it to wait for the leader")
+		}
+		return strings.Contains(why, "waits for an answer from the leader")
+	})
+
+	for _, heal := range heals {
+		heal()
+	}
+	mesh.Eventually("the node refuses the revoked session", func() bool {
+		return ana.Poll(voter, nodetest.EchoHost, "/whoami") == http.StatusUnauthorized
+	})
+	voter.AwaitReady()
+}
+
 func TestLongElectionTimeoutPreventsFailoverDuringShortPartition(t *testing.T) {
 	t.Parallel()
 	mesh := startWithStableLeader(t)

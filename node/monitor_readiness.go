@@ -59,10 +59,13 @@ func (m *monitor) unready() []string {
 		}
 	}
 
-	if m.leader.membership.CatchingUp() {
+	switch member := m.leader.membership; {
+	case member.CatchingUp():
 		why = append(why, "this node has not yet caught up with the leader")
-	} else if !m.leader.membership.Known() {
+	case !member.Known():
 		why = append(why, "this node has not yet confirmed that the mesh still trusts it")
+	case member.AwaitsAnswer():
+		why = append(why, "this node has just started, and waits for an answer from the leader")
 	}
 	if err := m.leader.membership.OldView(); err != nil {
 		why = append(why, err.Error())

@@ -15,6 +15,8 @@ const (
 	// an ordinary election. After that, the pause grows with the length of the outage.
 	backoffAfter = 6 * time.Second
 	maxPause     = time.Second
+	// promptRound is less than every timeout of a connection or call.
+	promptRound = 2 * time.Second
 )
 
 // Track is like Call, but for a long-lived stream to the leader. stream must call found whenever the leader
@@ -29,6 +31,7 @@ func (c *Client) Track(
 	defer c.endOutage()
 
 	for {
+		began := time.Now()
 		answered, errs, err := c.round(ctx, func(n ControlNode, conn *grpc.ClientConn, o grpc.CallOption) error {
 			return stream(ctx, iapmeshv1.NewMeshServiceClient(conn), func() { c.noteLeader(n) }, o)
 		})
@@ -36,7 +39,7 @@ func (c *Client) Track(
 			return err
 		}
 
-		o := c.noteOutage(errs)
+		o := c.noteOutage(errs, time.Since(began) < promptRound)
 		if pause(ctx, o.backoff(), c.jitter(ctx)) != nil {
 			return noLeader(ctx, errs)
 		}
@@ -46,24 +49,32 @@ func (c *Client) Track(
 // InOutage reports whether Track has asked every control node in vain, and no leader has responded since.
 func (c *Client) InOutage() bool { return c.outage.Load() != nil }
 
+// KnowsNoLeader is like InOutage, but false if the outage began with a timeout. A control node that is silent
+// may be a leader that is slow, or whose answer this node was too slow to read.
+func (c *Client) KnowsNoLeader() bool {
+	o := c.outage.Load()
+	return o != nil && o.prompt
+}
+
 // outage is a period during which Track cannot find a leader.
 type outage struct {
-	began time.Time
-	over  chan struct{}           // closed when a leader responds or Track returns
-	errs  atomic.Pointer[[]error] // errors from the most recent round
+	began  time.Time
+	prompt bool                    // whether the first round failed without a timeout
+	over   chan struct{}           // closed when a leader responds or Track returns
+	errs   atomic.Pointer[[]error] // errors from the most recent round
 	// turn holds the earliest time at which a waiting call may try a round. It is empty while a call is waiting
 	// for that time.
 	turn chan time.Time
 }
 
 // noteOutage records a failed round of Track, and returns the current outage.
-func (c *Client) noteOutage(errs []error) *outage {
+func (c *Client) noteOutage(errs []error, prompt bool) *outage {
 	if o := c.outage.Load(); o != nil {
 		o.errs.Store(&errs)
 		return o
 	}
 
-	o := &outage{began: time.Now(), over: make(chan struct{}), turn: make(chan time.Time, 1)}
+	o := &outage{began: time.Now(), prompt: prompt, over: make(chan struct{}), turn: make(chan time.Time, 1)}
 	o.errs.Store(&errs)
 	o.turn <- o.began
 	c.outage.Store(o)

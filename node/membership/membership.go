@@ -80,7 +80,8 @@ type Membership struct {
 	duplicate        atomic.Pointer[state.MembershipStatus] // see Duplicate; nil if not a duplicate
 	duplicateChanged chan struct{}                          // signaled when duplicate changes
 
-	known chan struct{} // closed once the node has learned its status or given up waiting
+	started time.Time
+	known   chan struct{} // closed once the node has learned its status or given up waiting
 
 	statusAnswered atomic.Pointer[time.Time] // when a control node answered the startup query, or nil
 	caughtUp       atomic.Bool               // whether the view has been current since startup
@@ -98,7 +99,7 @@ type Membership struct {
 // running.
 func New(c Config) (*Membership, error) {
 	m := &Membership{Config: c, expired: make(chan struct{}, 1), duplicateChanged: make(chan struct{}, 1),
-		known: make(chan struct{})}
+		started: time.Now(), known: make(chan struct{})}
 	if m.Ending == nil {
 		m.Ending = func(error) {}
 	}

@@ -16,6 +16,20 @@ const (
 	stateWait    = time.Minute
 )
 
+// answerWait is how long any starting node stays unready while the control nodes neither answer nor refuse.
+const answerWait = 15 * time.Second
+
+// AwaitsAnswer reports whether a starting node lacks the current state, and cannot tell yet whether the mesh
+// has a leader. An overloaded machine looks like a cut link at first, so the first timeouts prove nothing.
+func (m *Membership) AwaitsAnswer() bool {
+	return time.Since(m.started) < answerWait && !m.hasCurrentState() && !m.Leader.KnowsNoLeader()
+}
+
+// hasCurrentState reports whether the node's view, or its copy of another control node's, is up to date.
+func (m *Membership) hasCurrentState() bool {
+	return m.noteCaughtUp() || m.Adopted != nil && isCurrent(m.Adopted)
+}
+
 // awaitsState reports whether the node was off for a long time, and is still waiting for the current state.
 func (m *Membership) awaitsState() bool {
 	until := m.waitUntil.Load()
@@ -23,7 +37,7 @@ func (m *Membership) awaitsState() bool {
 		return false
 	}
 
-	if m.noteCaughtUp() || m.Adopted != nil && isCurrent(m.Adopted) || !m.Now().Before(*until) {
+	if m.hasCurrentState() || !m.Now().Before(*until) {
 		m.waitUntil.Store(nil)
 		return false
 	}
