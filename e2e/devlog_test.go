@@ -1,10 +1,15 @@
 package e2e_test
 
 import (
+	"bufio"
+	"fmt"
+	"os"
+	"os/exec"
 	"strings"
 	"testing"
 
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
+	"github.com/iapmesh/iapmesh/testkit/must"
 )
 
 func TestDevStopsWithoutWarnings(t *testing.T) {
@@ -22,5 +27,28 @@ func TestDevStopsWithoutWarnings(t *testing.T) {
 		if strings.Contains(line, "level=WARN") || strings.Contains(line, "level=ERROR") {
 			t.Errorf("iapmesh dev logged a warning or error while stopping, want none: %s", line)
 		}
+	}
+}
+
+func TestDevInterruptedDuringStartPrintsNoError(t *testing.T) {
+	t.Parallel()
+	c := harness.NewCommandLine(t, t.TempDir(), t.TempDir())
+	cmd := exec.CommandContext(t.Context(), harness.Binary(t), "dev", "--base-port", fmt.Sprint(harness.ReserveBasePort(t)))
+	cmd.Env = c.Env
+	log := must.Get(cmd.StderrPipe())
+	must.Do(t, cmd.Start())
+
+	// The first node logs a line long before the other two can have joined.
+	lines := bufio.NewScanner(log)
+	lines.Scan()
+	must.Do(t, cmd.Process.Signal(os.Interrupt))
+
+	for lines.Scan() {
+		if line := lines.Text(); !strings.Contains(line, "level=INFO") {
+			t.Errorf("iapmesh dev printed %q, want only informational records", line)
+		}
+	}
+	if err := cmd.Wait(); err != nil {
+		t.Errorf("iapmesh dev exited with %v, want status 0", err)
 	}
 }

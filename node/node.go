@@ -208,7 +208,7 @@ func (n *Node) stopDelay() Duration {
 func (n *Node) serve(ctx context.Context, stop *shutdown, views *viewSource) error {
 	if !n.id.Enrolled() {
 		if err := n.join(ctx, n.id, nil); err != nil {
-			return err
+			return n.exitError(ctx, err)
 		}
 	}
 
@@ -217,7 +217,7 @@ func (n *Node) serve(ctx context.Context, stop *shutdown, views *viewSource) err
 	if err != nil {
 		stop.fail(err)
 		stop.closeAll()
-		return err
+		return n.exitError(ctx, err)
 	}
 	n.logger.Info("node started", "id", n.id.NodeID, "mesh", n.id.MeshID, "roles", n.config.Roles,
 		"mesh_address", n.addresses.Mesh, "version", Version())
@@ -243,7 +243,7 @@ func (n *Node) serve(ctx context.Context, stop *shutdown, views *viewSource) err
 	return n.exitError(ctx, cmp.Or(plan.raftError(), err))
 }
 
-// exitError turns the error that stopped the tasks into the node's result. A requested stop is not an error.
+// exitError turns the error that stopped the node into the node's result. A requested stop is not an error.
 func (n *Node) exitError(ctx context.Context, err error) error {
 	if removed, ok := errors.AsType[*membership.RemovedError](err); ok {
 		n.logger.Error("this node was removed from the mesh; exiting", "state", removed.State,
