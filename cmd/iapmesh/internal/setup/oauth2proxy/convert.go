@@ -254,6 +254,9 @@ func (c *converter) gitHubGroups() (groups []string) {
 	if teams == "" && org != "" {
 		return []string{org}
 	}
+	if teams != "" {
+		c.note("github_team", "the members of these teams' child teams get access too")
+	}
 
 	for team := range strings.SplitSeq(teams, ",") {
 		switch team = strings.TrimSpace(team); {

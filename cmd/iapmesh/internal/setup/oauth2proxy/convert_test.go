@@ -124,6 +124,17 @@ func TestConvertedConfigAllowsSameUsersAsOAuth2Proxy(t *testing.T) {
 	}
 }
 
+func TestConvertNotesThatGitHubTeamIncludesChildTeams(t *testing.T) {
+	t.Parallel()
+	for teams, want := range map[string]bool{"github_team = 'ops'": true, "": false} {
+		_, notes := convert(t, anyEmailDomain+"provider = 'github'\ngithub_org = 'acme'\n"+teams)
+		got := slices.ContainsFunc(notes, func(n oauth2proxy.Note) bool { return strings.Contains(n.Why, "child teams") })
+		if got != want {
+			t.Errorf("with %q, the notes are %v; want one about child teams = %t", teams, notes, want)
+		}
+	}
+}
+
 func TestConvertWarnsWhenGitHubProviderPointsToGitea(t *testing.T) {
 	t.Parallel()
 	for path, want := range map[string]bool{"/api/v1": true, "/api/v1/user/emails": true, "/api/v3": false} {
