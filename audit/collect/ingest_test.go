@@ -324,12 +324,19 @@ func TestAggregatorRejectsInvalidShipMessages(t *testing.T) {
 
 func TestAggregatorReportsForkedLogAndRejectsItsLaterRecords(t *testing.T) {
 	t.Parallel()
-	first, other := newHandmadeLog("n1", "a", "b", "c"), newHandmadeLog("n1", "a", "X", "c")
-	longer := newHandmadeLog("n1", "a", "b", "c", "d")
+	logOf := func(paths ...string) *handmadeLog {
+		var bodies []string
+		for _, path := range paths {
+			r := audit.Record{Kind: audit.KindDecision, Time: time.Unix(1_800_000_000, 0), Path: path}
+			bodies = append(bodies, string(r.AppendJSON(nil)))
+		}
+		return newHandmadeLog("n1", bodies...)
+	}
+	first, other, longer := logOf("a", "b", "c"), logOf("a", "X", "c"), logOf("a", "b", "c", "d")
 	for name, in := range map[string][]*iapmeshv1.ShipRequest{
 		"other records":         {other.framesMessage()},
 		"another signed root":   {other.checkpointMessage(t, "n1")},
-		"a root that is none's": {longer.framesMessage(), newHandmadeLog("n1", "a", "b", "c", "D").checkpointMessage(t, "n1")},
+		"a root that is none's": {longer.framesMessage(), logOf("a", "b", "c", "D").checkpointMessage(t, "n1")},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -365,13 +372,8 @@ func TestAggregatorReportsForkedLogAndRejectsItsLaterRecords(t *testing.T) {
 				t.Errorf("replies after a restart = %v, want two fork notices, the first naming exactly record 3", answers)
 			}
 
-			var stored []string
-			for e, err := range a.Records(t.Context(), collect.Filter{}) {
-				stored = append(stored, e.ID.String())
-				_ = err
-			}
-			if len(stored) != 0 { // the bodies are not JSON, so no record decodes, and the fork must not have added any
-				t.Errorf("readable records = %v, want none", stored)
+			if got := paths(t, a, collect.Filter{}); !slices.Equal(got, []string{"a", "b", "c"}) {
+				t.Errorf("paths of the stored records = %q, want only the original log's a, b and c", got)
 			}
 		})
 	}
@@ -382,7 +384,7 @@ func TestAggregatorTellsConnectingNodeWhereToResume(t *testing.T) {
 	a := open(t, t.TempDir())
 	defer a.Close()
 	h := newHandmadeLog("n1", "a", "b")
-	if w, _, _ := shipMessages(a, "n1", h.framesMessage(), h.checkpointMessage(t, "n1")); len(w.GetPositions()) != 0 {
+	if w, _, _ := shipMessages(a, "n1", h.framesMessage(), h.checkpointMessage(t, "n1")); w == nil || len(w.Positions) != 0 {
 		t.Errorf("first welcome = %v, want no positions", w)
 	}
 
@@ -395,7 +397,7 @@ func TestAggregatorTellsConnectingNodeWhereToResume(t *testing.T) {
 		t.Errorf("welcome after an unproved record = %v, want the next record to stay 2", w)
 	}
 
-	if w, _, _ := shipMessages(a, "n2"); len(w.GetPositions()) != 0 {
+	if w, _, _ := shipMessages(a, "n2"); w == nil || len(w.Positions) != 0 {
 		t.Errorf("welcome for another node = %v, want no positions", w)
 	}
 }

@@ -9,6 +9,8 @@ import (
 	"net/http/httptest"
 	"os"
 	"path/filepath"
+	"regexp"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -211,8 +213,8 @@ func TestOTLPExportEncodesRecordsAndHandlesResponses(t *testing.T) {
 			t.Errorf("want %s in the request body, got %s", text, r.bodies[1])
 		}
 	}
-	if strings.Contains(r.bodies[1], `"traceId":"not`) {
-		t.Error("the request contains the invalid trace ID, want it omitted")
+	if got := regexp.MustCompile(`"traceId":"[^"]+"`).FindAllString(r.bodies[1], -1); len(slices.Compact(got)) != 1 {
+		t.Errorf("trace IDs in the request = %s, want only the valid one", got)
 	}
 
 	answer = "<html>"

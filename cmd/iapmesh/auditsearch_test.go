@@ -77,7 +77,7 @@ func TestAuditQueryFiltersByUserAndKind(t *testing.T) {
 		"query", "audit", "--user", "ana@example.com")
 	line.eventually([]string{"action=key.issue", "action=key.rotate", "action=revoke.user"},
 		"query", "audit", "--kind", "change")
-	if out, _ := line.run("query", "audit", "--kind", "admin"); strings.Contains(out, "action=key.rotate") {
+	if out := line.eventually([]string{"action="}, "query", "audit", "--kind", "admin"); strings.Contains(out, "action=key.rotate") {
 		t.Errorf("--kind admin shows a key rotation, want it omitted:\n%s", out)
 	}
 

@@ -210,7 +210,8 @@ func TestEtcdRestoreIsReportedAfterRestart(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 
-	c := startCluster(t, parseSequence(t, "etcd 1; crash log"), nodetest.Patience)
+	backedOff := &logWatch{text: "retry_in=6.4s"}
+	c := startCluster(withNodeLog{t, backedOff}, parseSequence(t, "etcd 1; crash log"), nodetest.Patience)
 	defer c.stop()
 
 	c.model.now++ // the mesh starts with a snapshot of step 0
@@ -222,6 +223,7 @@ func TestEtcdRestoreIsReportedAfterRestart(t *testing.T) {
 	control := c.controls[0]
 	c.must(control.TryStop())
 	c.copyEtcd(c.etcd.backup, c.etcd.dir)
+	backedOff.seen.Store(false)
 	control.Start()
 
 	c.eventually("status warns that commits may be lost", func() error {
@@ -233,9 +235,8 @@ func TestEtcdRestoreIsReportedAfterRestart(t *testing.T) {
 		return nil
 	})
 
-	// After an outage of this length, the control node retries its upload so rarely that the leader queries the
-	// aggregator before the block's record arrives.
-	<-time.After(15 * time.Second)
+	// The leader then queries the aggregator before the block's record arrives.
+	c.mesh.Eventually("the control node retries its upload only rarely", backedOff.seen.Load)
 	c.must(c.restart([]string{aggregator}))
 	c.awaitRecoveryOf("dev/eve")
 

@@ -6,6 +6,7 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"sync/atomic"
 	"testing"
 
 	"github.com/iapmesh/iapmesh/testkit/must"
@@ -46,6 +47,19 @@ type withNodeLog struct {
 }
 
 func (t withNodeLog) NodeLog() io.Writer { return t.to }
+
+// logWatch is a node log that notes when a record contains a text.
+type logWatch struct {
+	text string
+	seen atomic.Bool
+}
+
+func (w *logWatch) Write(record []byte) (int, error) {
+	if strings.Contains(string(record), w.text) {
+		w.seen.Store(true)
+	}
+	return len(record), nil
+}
 
 func TestOnlyFailedRunsKeepLogs(t *testing.T) {
 	t.Parallel()

@@ -69,8 +69,8 @@ func TestErrorPagesShowRouteDetailsOnlyToSignedInUsers(t *testing.T) {
 				t.Errorf("%s: response code = %s, want %s with %q; page:\n%s", name, res.code(), test.code, text, res.body)
 			}
 		}
-		if _, main, _ := strings.Cut(res.body, "<main"); strings.Contains(main, test.hidden) {
-			t.Errorf("%s: the page contains %q, want it hidden", name, test.hidden)
+		if _, main, found := strings.Cut(res.body, "<main"); !found || strings.Contains(main, test.hidden) {
+			t.Errorf("%s: want a main element without %q; page:\n%s", name, test.hidden, res.body)
 		}
 	}
 }

@@ -186,8 +186,8 @@ func TestGatewayOpensOnlyListedDatabases(t *testing.T) {
 		t.Errorf("last decision = %+v, want a denial for the database hr", r)
 	}
 
-	if got, _ := readTunnel(t, mesh.logIn(mesh.ana(), "owner/hr"), ""); strings.Contains(got, "orders") {
-		t.Errorf("login with a denied account: the client read %q, want no names of databases", got)
+	if got, _ := readTunnel(t, mesh.logIn(mesh.ana(), "owner/hr"), ""); got == "" || strings.Contains(got, "orders") {
+		t.Errorf("login with a denied account: the client read %q, want a refusal without names of databases", got)
 	}
 }
 

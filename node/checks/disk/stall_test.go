@@ -68,8 +68,8 @@ func TestSlowOrHangingWritesAreReportedAsStall(t *testing.T) {
 				if err := disk.Trouble(); err != nil {
 					t.Errorf("Trouble after the disk recovered = %v, want nil", err)
 				}
-				if files, _ := os.ReadDir(dir); len(files) > 0 {
-					t.Errorf("the directory contains %v, want no leftover probe files", files)
+				if files, err := os.ReadDir(dir); err != nil || len(files) > 0 {
+					t.Errorf("the directory contains %v (error %v), want no leftover probe files", files, err)
 				}
 
 				stop()

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"crypto/ed25519"
+	"encoding/base64"
 	"errors"
 	"log/slog"
 	"maps"
@@ -342,7 +343,7 @@ func TestPrivateKeysAreSealedOnDisk(t *testing.T) {
 		t.Fatalf("key file: mode %v, error %v; want mode 0600", info.Mode(), err)
 	}
 	content, err := os.ReadFile(path)
-	if err != nil || bytes.Contains(content, m.private["eu"].Seed()) ||
+	if err != nil || bytes.Contains(content, base64.StdEncoding.AppendEncode(nil, m.private["eu"].Seed())) ||
 		bytes.Contains(content, []byte(`"version":1`)) {
 		t.Error("the key file is unreadable or contains plaintext, want it sealed")
 	}

@@ -155,8 +155,8 @@ func TestPruneDeletesForbidPoliciesThatNoRemainingRouteNeeds(t *testing.T) {
 	}
 
 	f.inForce.Writers.Provenance = nil
-	if deleted, _ := f.plan("--prune"); slices.Contains(deleted, "Policy/on-zone") {
-		t.Errorf("without provenance, --prune deletes %q, want Policy/on-zone kept", deleted)
+	if deleted, _ := f.plan("--prune"); slices.Contains(deleted, "Policy/on-zone") || !slices.Contains(deleted, "Route/old") {
+		t.Errorf("without provenance, --prune deletes %q, want Route/old deleted and Policy/on-zone kept", deleted)
 	}
 }
 
