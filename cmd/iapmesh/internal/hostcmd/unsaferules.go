@@ -2,16 +2,10 @@ package hostcmd
 
 import (
 	"fmt"
-	"maps"
-	"slices"
-	"strings"
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/diag"
-	"github.com/iapmesh/iapmesh/internal/identity"
-	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/restore/snapshotfile"
-	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
@@ -40,31 +34,8 @@ func (out *checkedSnapshot) reviewRules(s *snapshotfile.Snapshot) error {
 			Closed: h.Closes(), Problem: h.Effect(), Edit: edit})
 	}
 	out.UnsafeRules = append(out.UnsafeRules, upstreamsWithoutProxy(view)...)
-	out.Warnings = append(out.Warnings, unnamedServiceWarnings(view.Config)...)
-	out.Warnings = append(out.Warnings, userHeaderWarnings(view.Config)...)
-	out.Warnings = append(out.Warnings, widenedBlockWarnings(view.Keyring)...)
+	out.Warnings = append(out.Warnings, upgradeWarnings(view)...)
 	return nil
-}
-
-// widenedBlockWarnings lists the blocks whose address release 0.8 refuses at only one identity provider.
-func widenedBlockWarnings(ring *keyring.Snapshot) (warnings []string) {
-	users := ring.Revocations[keyring.RevokeSubject]
-	for _, account := range slices.Sorted(maps.Keys(users)) {
-		for _, a := range users[account].Addresses.List() {
-			if !users[account].Block || a.AllProviders {
-				continue
-			}
-
-			text := fmt.Sprintf("this release applies the block on %s to the address %s at all identity providers",
-				account, a.Email)
-			if len(a.Spared) > 0 {
-				text += ", except for " + strings.Join(a.Spared, ", ")
-			}
-			warnings = append(warnings, text+". To block only the account, unblock it, and block it again with "+
-				"--account-only")
-		}
-	}
-	return warnings
 }
 
 // upstreamsWithoutProxy lists the upstreams whose region has no proxy. Release 0.8 connects to them from
@@ -85,42 +56,6 @@ func upstreamsWithoutProxy(view *state.View) (rules []unsafeRule) {
 		}
 	}
 	return rules
-}
-
-// userHeaderWarnings lists the routes whose applications get a new name for some users.
-func userHeaderWarnings(config *resource.Configuration) (warnings []string) {
-	for _, r := range config.Routes {
-		sendsUser := slices.Contains(slices.Collect(maps.Values(r.Assertion.ClaimHeaders)), "user")
-		if sendsUser && len(r.IdentityProviders) > 1 {
-			warnings = append(warnings, fmt.Sprintf("%s has several identity providers, so its user header is "+
-				"PROVIDER/SUBJECT for a user without a verified email address. If the application knows such users by "+
-				"their bare subject, rename their accounts", r.Ref()))
-		}
-	}
-	return warnings
-}
-
-// unnamedServiceWarnings lists the routes that would admit a Service if it had no administrative role. This
-// is no mistake unless the Service calls them, which the configuration does not show.
-func unnamedServiceWarnings(config *resource.Configuration) (warnings []string) {
-	for _, service := range config.AdminServices() {
-		if service.HasOnlyAdminTokens() {
-			continue
-		}
-
-		var routes []string
-		for _, r := range config.Routes {
-			if config.Policy.Closes(r.Name, identity.Service(service.Name, service.Groups)) {
-				routes = append(routes, r.Ref().String())
-			}
-		}
-		if len(routes) > 0 {
-			warnings = append(warnings, fmt.Sprintf("%s has an administrative role, so rules for any caller are "+
-				"closed to it on %s. If it calls these routes, add {services: [%s]} to their allow rules",
-				service.Ref(), strings.Join(routes, ", "), service.Name))
-		}
-	}
-	return warnings
 }
 
 // drawUnsafeRules lists the closed rules, and then the rules that stay in force.

@@ -1,12 +1,14 @@
 package hostcmd
 
 import (
+	"slices"
 	"strings"
 	"testing"
 
 	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
-	"github.com/iapmesh/iapmesh/node/control/restore/snapshotfile"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 	"github.com/iapmesh/iapmesh/testkit/must"
@@ -41,12 +43,11 @@ func TestSnapshotCheckListsBlocksThatWiden(t *testing.T) {
 			Value: account, Block: true, Addresses: keyring.BlockedAddresses("").With(account, addresses...)}))
 	}
 
-	var out checkedSnapshot
-	must.Do(t, out.reviewRules(&snapshotfile.Snapshot{Entries: entries}))
+	got := widenedBlockWarnings(must.Get(state.Build(entries, revision.Revision{})).Keyring)
 
 	const want = "corp/ana to the address ana@example.com at all identity providers, except for corp/twin"
-	if len(out.Warnings) != 1 || !strings.Contains(out.Warnings[0], want) {
-		t.Errorf("warnings = %q, want one with %q", out.Warnings, want)
+	if len(got) != 1 || !strings.Contains(got[0], want) {
+		t.Errorf("warnings = %q, want one with %q", got, want)
 	}
 }
 
@@ -77,5 +78,36 @@ func TestSnapshotCheckListsUpstreamsWithoutProxyAndRenamedUsers(t *testing.T) {
 
 	if got := userHeaderWarnings(config); len(got) != 1 || !strings.HasPrefix(got[0], "Route/shop ") {
 		t.Errorf("warnings = %q, want one about Route/shop", got)
+	}
+}
+
+func TestSnapshotCheckWarnsOfChangedMeaningsOnlyBeforeUpgrade(t *testing.T) {
+	t.Parallel()
+	const mesh = `
+--- {kind: Settings, name: mesh, issuer: "https://auth.example.com", sign_in_host: auth.example.com}
+--- {kind: IdentityProvider, name: hub, preset: github, oidc: {client_id: a, client_secret: {secret: hub}}}
+--- {kind: Route, name: office, hosts: [office.example.com], answer: {status: 200}, max_staleness: 1h,
+  allow: [{anyone: true, ips: [198.51.100.0/24]}]}
+--- {kind: Route, name: code, hosts: [code.example.com], answer: {status: 200}, identity_providers: [hub],
+  allow: [{groups: [hub/acme, hub/acme/platform]}]}`
+	config := must.Get(resource.Compile(must.Get(resource.Parse("mesh.yaml", []byte(mesh))), nil))
+	affected := func(release string) (names []string) {
+		nodes := map[string]*keyring.Node{
+			"a": {ID: "a", State: keyring.NodeActive, Features: feature.All().Of(release)},
+			"b": {ID: "b", State: keyring.NodeLeft},
+		}
+		view := &state.View{Config: config, Keyring: &keyring.Snapshot{Contents: keyring.Contents{Nodes: nodes}}}
+		for _, warning := range upgradeWarnings(view) {
+			_, list, _ := strings.Cut(warning, "This affects ")
+			names = append(names, list)
+		}
+		return names
+	}
+
+	if got, want := affected("0.8"), []string{"Route/code", "Route/office", "hub/acme/platform"}; !slices.Equal(got, want) {
+		t.Errorf("before the upgrade, the warnings name %q, want %q", got, want)
+	}
+	if got := affected("0.9"); len(got) > 0 {
+		t.Errorf("after the upgrade, the warnings name %q, want none", got)
 	}
 }
