@@ -98,21 +98,31 @@ const (
 	waitForRollout = " --wait --timeout 10m"
 )
 
+const previousImage = "registry.example.com/previous:1"
+
+// installsPreviousRelease creates a mesh with the previous chart and image. It returns the flag that keeps the
+// image.
+func (k rolloutCluster) installsPreviousRelease() (oldImage string) {
+	k.T.Helper()
+	images, err := filepath.Glob(filepath.Join(os.Getenv("IAPMESH_PREVIOUS"), "*.oci.tar"))
+	if err != nil || len(images) != 1 {
+		k.T.Fatalf("images of the previous release = %q (error %v), want exactly one", images, err)
+	}
+
+	name, _, _ := strings.Cut(previousImage, ":")
+	oldImage = " --set image=" + previousImage
+	k.Does("ctr -n k8s.io images import --base-name " + name + " --index-name " + previousImage + " " + images[0])
+	k.step("install", "helm install mesh -f values.yaml "+previousChart(k.KubeCluster)+oldImage+
+		waitForRollout+saveProfile)
+	k.awaitVoters()
+	return oldImage
+}
+
 // TestReleaseChartRolloutFromPreviousReleaseUpgradesRunningMesh upgrades the chart and then the image of a running mesh.
 func TestReleaseChartRolloutFromPreviousReleaseUpgradesRunningMesh(t *testing.T) {
 	t.Parallel()
 	k := startRolloutCluster(t)
-	images, err := filepath.Glob(filepath.Join(os.Getenv("IAPMESH_PREVIOUS"), "*.oci.tar"))
-	if err != nil || len(images) != 1 {
-		t.Fatalf("images of the previous release = %q (error %v), want exactly one", images, err)
-	}
-
-	const image = "registry.example.com/previous"
-	const oldImage = " --set image=" + image + ":1"
-	k.Does("ctr -n k8s.io images import --base-name " + image + " --index-name " + image + ":1 " + images[0])
-	k.step("install", "helm install mesh -f values.yaml "+previousChart(k.KubeCluster)+oldImage+
-		waitForRollout+saveProfile)
-	k.awaitVoters()
+	oldImage := k.installsPreviousRelease()
 
 	// In the first round, the untouched pods come from the old chart. In the second, from the new chart.
 	for _, name := range []string{"old-chart", "new-chart"} {

@@ -57,13 +57,14 @@ type guideMachine struct {
 	name, address string
 	host          *hosts.Host
 	home          string // also the working directory, so that machines share no files
+	program       string // the installed binary
 	service       *harness.Terminal
 }
 
 func (m *guideMachine) command(line string) *exec.Cmd {
 	cmd := exec.Command("sh", "-ec", strings.ReplaceAll(line, "/etc/iapmesh", `"$HOME/etc"`))
 	cmd.Dir, cmd.Env = m.home, []string{"HOME=" + m.home, "PATH=" + m.dir + ":" + os.Getenv("PATH"),
-		"PROGRAM=" + harness.Binary(m.t), "SSL_CERT_FILE=" + m.authority.CertFile(), "NO_COLOR=1"}
+		"PROGRAM=" + m.program, "SSL_CERT_FILE=" + m.authority.CertFile(), "NO_COLOR=1"}
 	return cmd
 }
 

@@ -187,8 +187,7 @@ func isReady(m *instance) bool {
 	return getsOK(dev.Config{Dial: m.host.Dial, Timeout: harness.RequestWithin}, "http://127.0.0.1:9464/readyz") == nil
 }
 
-// users configures a public route, and returns a client configuration that simulates a load balancer: it
-// connects to a random proxy whose /readyz passes.
+// users configures a public route, and returns the configuration of a client behind a load balancer.
 func (d *dataCentre) users() dev.Config {
 	d.t.Helper()
 	harness.WriteFile(d.t, filepath.Join(d.Dir, "mesh.yaml"), `
@@ -197,16 +196,18 @@ func (d *dataCentre) users() dev.Config {
 {kind: Route, name: app, hosts: [apps.example.com], upstreams: [{url: 'http://`+officeAddress+`:8080'}], allow: [{anyone: true}]}`)
 	d.does("iapmesh apply --wait -f mesh.yaml")
 
-	dial := func(ctx context.Context, _, _ string) (net.Conn, error) {
-		targets := d.targets()
-		for _, i := range rand.Perm(len(targets)) {
-			if isReady(targets[i]) {
-				return d.office.Dial(ctx, "tcp", targets[i].host.Address().String()+":443")
-			}
+	return dev.Config{CA: d.authority.Pool(), Dial: d.dialReadyProxy, Timeout: harness.RequestWithin}
+}
+
+// dialReadyProxy simulates a load balancer: it connects to a random proxy whose /readyz passes.
+func (d *dataCentre) dialReadyProxy(ctx context.Context, _, _ string) (net.Conn, error) {
+	targets := d.targets()
+	for _, i := range rand.Perm(len(targets)) {
+		if isReady(targets[i]) {
+			return d.office.Dial(ctx, "tcp", targets[i].host.Address().String()+":443")
 		}
-		return nil, errors.New("no proxy is ready")
 	}
-	return dev.Config{CA: d.authority.Pool(), Dial: dial, Timeout: harness.RequestWithin}
+	return nil, errors.New("no proxy is ready")
 }
 
 // oneAtATime watches the named nodes, and fails the test if two are unready at the same time. The returned

@@ -1,14 +1,12 @@
 package harness
 
 import (
-	"context"
 	"crypto/tls"
 	"crypto/x509"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
-	"net"
 	"net/http"
 	"os"
 	"path/filepath"
@@ -37,13 +35,7 @@ func (k *KubeCluster) Client() KubeClient {
 	roots := x509.NewCertPool()
 	roots.AppendCertsFromPEM(authority)
 	transport := &http.Transport{TLSClientConfig: &tls.Config{RootCAs: roots}, ForceAttemptHTTP2: true,
-		DialContext: func(ctx context.Context, network, address string) (conn net.Conn, err error) {
-			err = k.InNetwork(func() (err error) {
-				conn, err = new(net.Dialer).DialContext(ctx, network, address)
-				return err
-			})
-			return conn, err
-		}}
+		DialContext: k.Dial}
 	k.T.Cleanup(transport.CloseIdleConnections)
 
 	token, _, _ := strings.Cut(string(tokens), ",")

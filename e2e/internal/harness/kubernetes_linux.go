@@ -339,13 +339,16 @@ func (k *KubeCluster) InNetwork(f func() error) error {
 func (k *KubeCluster) DialService(name, port string) func(context.Context, string, string) (net.Conn, error) {
 	k.T.Helper()
 	address := k.Does("kubectl get service "+name+" -o jsonpath={.spec.clusterIP}") + ":" + port
-	return func(ctx context.Context, network, _ string) (conn net.Conn, err error) {
-		err = k.InNetwork(func() (err error) {
-			conn, err = new(net.Dialer).DialContext(ctx, network, address)
-			return err
-		})
-		return conn, err
-	}
+	return func(ctx context.Context, network, _ string) (net.Conn, error) { return k.Dial(ctx, network, address) }
+}
+
+// Dial connects from the machine to an IP address and port.
+func (k *KubeCluster) Dial(ctx context.Context, network, address string) (conn net.Conn, err error) {
+	err = k.InNetwork(func() (err error) {
+		conn, err = new(net.Dialer).DialContext(ctx, network, address)
+		return err
+	})
+	return conn, err
 }
 
 // MakesToken stands in for the controller manager. It creates the default service account and fills in the
