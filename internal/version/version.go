@@ -17,7 +17,7 @@ import (
 // change.
 const (
 	lastRelease = "0.8" // the last line of RELEASES
-	thisRelease = ""    // set only in the release commit, which RELEASES cannot list yet
+	thisRelease = "0.9" // set only in the release commit, which RELEASES cannot list yet
 )
 
 // stamp is "COMMIT,UNIX_TIME,MODIFIED". The Makefile and release.sh set it to what tools/stamp.sh prints.
