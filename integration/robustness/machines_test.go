@@ -38,6 +38,8 @@ type machine struct {
 	evicted bool
 	// optional means that the node may either serve or stop, for example because a backup does not know it.
 	optional bool
+	// released means that an earlier quarantine of the node has ended.
+	released bool
 }
 
 func (m *machine) nodeName() string { return m.Config().Name }

@@ -191,6 +191,7 @@ func (c *cluster) rebuildControlPlane(first *machine) {
 	all := c.controls
 	c.controls = []*machine{first}
 	c.confirm()
+	c.releaseAgain()
 	for _, m := range all {
 		if m != first {
 			c.must(c.provision(m, c.controlKey))
@@ -200,6 +201,17 @@ func (c *cluster) rebuildControlPlane(first *machine) {
 
 	if first.etcd == nil {
 		c.awaitVoters()
+	}
+}
+
+// releaseAgain repeats the releases that a restore has undone, as the runbook instructs. A node whose view
+// predates a release reports the quarantine, and the restored mesh cannot tell which is newer.
+func (c *cluster) releaseAgain() {
+	for _, m := range c.machines {
+		if m.released && m.mustServe() && m.Node().State == iapmeshv1.NodeState_NODE_STATE_QUARANTINED {
+			c.awaitRollout(mustCall(c, iapmeshv1.NodeServiceClient.ReleaseNode,
+				&iapmeshv1.ReleaseNodeRequest{Node: m.id(), Reason: reason}).Rollout)
+		}
 	}
 }
 

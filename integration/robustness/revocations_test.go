@@ -295,6 +295,7 @@ func (c *cluster) release(args []string) error {
 	}
 
 	m.evicted, m.optional, m.stale, m.joinedAt = false, false, true, c.model.now
+	m.released = true
 	c.model.lift()
 	if needsRestorer {
 		c.awaitRollout(resp.Rollout)
