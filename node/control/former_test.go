@@ -31,10 +31,15 @@ type churn struct {
 	count  int
 }
 
-func startChurn(t testing.TB) *churn {
+func startChurn(t testing.TB, adjust ...func(*control.Config)) *churn {
 	t.Helper()
 	w := newFixture(t)
-	w.configure(func(c *control.Config) { c.Features = feature.All() })
+	w.configure(func(c *control.Config) {
+		c.Features = feature.All()
+		for _, f := range adjust {
+			f(c)
+		}
+	})
 	w.start().runs(w.firstNode, feature.All().Names())
 	c := &churn{fixture: w}
 	c.newKey()

@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
+	"log/slog"
 	"slices"
 	"strings"
 	"sync"
@@ -283,7 +285,14 @@ func TestBatchDoesNotUseFeatureThatJoiningNodeLacks(t *testing.T) {
 
 func TestCallerThatGivesUpDoesNotAffectItsBatch(t *testing.T) {
 	t.Parallel()
-	w := startChurn(t)
+	var warned atomic.Bool
+	w := startChurn(t, func(c *control.Config) {
+		c.Logger = slog.New(slog.NewTextHandler(io.Discard, &slog.HandlerOptions{
+			ReplaceAttr: func(_ []string, a slog.Attr) slog.Attr {
+				warned.CompareAndSwap(false, a.Value.String() == "join refused")
+				return a
+			}}))
+	})
 	j := w.newProxies(w.secret, "eu-west", "gone", "stays")
 	ctx, cancel := context.WithCancel(t.Context())
 	gone := func() error { return errOf2(w.Provision.Join(ctx, j[0].attempt())) }
@@ -294,6 +303,9 @@ func TestCallerThatGivesUpDoesNotAffectItsBatch(t *testing.T) {
 	w.wantAdmitted(j[1], errs[1])
 	if w.node(j[0]) != nil {
 		t.Error("the node that gave up has a record, want none")
+	}
+	if warned.Load() {
+		t.Error("the leader logged a refused join, want no warning about a node that gave up")
 	}
 }
 

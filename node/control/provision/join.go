@@ -134,6 +134,10 @@ type provenKey struct {
 // refuseJoin logs a refused join and returns err. It writes an audit record only if the caller authenticated
 // with a provisioning key, so that unauthenticated clients cannot fill the audit log.
 func (s *Service) refuseJoin(ctx context.Context, a JoinAttempt, key provenKey, err error) error {
+	if errors.Is(err, context.Canceled) { // no decision was made
+		s.Logger.Info("a node stopped before its join was complete", "source", a.Source.String(), "key", key.id)
+		return err
+	}
 	if refusal, ok := errors.AsType[*jointoken.Refusal](err); ok {
 		s.Logger.Warn("join refused", "source", a.Source.String(), "error", err, "token_problem", refusal.Detail)
 		return err
