@@ -22,6 +22,8 @@ func TestSnapshotCheckListsRoutesThatCloseToAdministrativeService(t *testing.T) 
 --- {kind: Service, name: backup}
 --- {kind: Route, name: wiki, hosts: [wiki.example.com], answer: {status: 200}, allow: [{authenticated: true}]}
 --- {kind: Route, name: api, hosts: [api.example.com], answer: {status: 200}, allow: [{services: [plan]}]}
+--- {kind: Route, name: fixed, hosts: [fixed.example.com], answer: {status: 200}, allow: [{authenticated: true}, {services: [plan]}]}
+--- {kind: Route, name: team, hosts: [team.example.com], answer: {status: 200}, allow: [{authenticated: true}, {groups: [service/ci]}]}
 --- {kind: Route, name: shop, hosts: [shop.example.com], answer: {status: 200}, allow: [{anyone: true}]}`
 	config := must.Get(resource.Compile(must.Get(resource.Parse("mesh.yaml", []byte(mesh))), nil))
 

@@ -12,6 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
+	"github.com/iapmesh/iapmesh/policy"
 )
 
 // upgradeWarnings lists what is no mistake, but means something else to this release than to release 0.8.
@@ -61,8 +62,8 @@ func clientAddressWarnings(config *resource.Configuration) []string {
 		return nil
 	}
 	return warnOf(routesWhere(config, func(r *resource.Route) bool { return config.Policy.ReadsSourceIP(r.Name) }),
-		"requests from an HTTP load balancer match no allow and every deny with ips, unless Settings has it in "+
-			"trusted_proxies")
+		"requests from a load balancer or an internal forward proxy that sends X-Forwarded-For match no allow and "+
+			"every deny with ips, unless Settings has it in trusted_proxies")
 }
 
 func pullRequestWarnings(config *resource.Configuration) []string {
@@ -148,12 +149,14 @@ func unnamedServiceWarnings(config *resource.Configuration) (warnings []string) 
 			continue
 		}
 
-		var routes []string
-		for _, r := range config.Routes {
-			if config.Policy.Closes(r.Name, identity.Service(service.Name, service.Groups)) {
-				routes = append(routes, r.Ref().String())
-			}
+		who := identity.Service(service.Name, service.Groups)
+		names := func(rule policy.Item) bool {
+			return slices.Contains(rule.Services, service.Name) ||
+				slices.ContainsFunc(rule.Groups, func(group string) bool { return slices.Contains(who.Groups, group) })
 		}
+		routes := routesWhere(config, func(r *resource.Route) bool {
+			return config.Policy.Closes(r.Name, who) && !slices.ContainsFunc(r.Allow, names)
+		})
 		if len(routes) > 0 {
 			warnings = append(warnings, fmt.Sprintf("%s has an administrative role, so rules for any caller are "+
 				"closed to it on %s. If it calls these routes, add {services: [%s]} to their allow rules",
