@@ -78,22 +78,22 @@ func TestReleaseUpgradeRehearsalOfHostsModule(t *testing.T) {
 	previous := map[string]string{"file": d.only(os.Getenv("IAPMESH_PREVIOUS") + "/*_amd64.deb")}
 	d.variables = hostsVariables{Guests: map[string]hostEntry{}, LogLevel: "info", Package: previous,
 		Hosts: map[string]hostEntry{
-			"ap-1": d.machine("ap-1", "10.3.0.1", "ap-south", "control", "proxy"),
 			"eu-1": d.machine("eu-1", "10.1.0.1", "eu-west", "control", "proxy", "aggregator"),
+			"eu-2": d.machine("eu-2", "10.1.0.2", "eu-west", "control", "proxy"), // for the upstreams in eu-west
 			"us-1": d.machine("us-1", "10.2.0.1", "us-east", "control", "proxy"),
 		}}
 	d.terraform("terraform init && terraform apply -auto-approve")
 
 	r := rehearsal.Start(t, rehearsal.Deployment{
 		Dir: d.Dir, Does: d.does, Region: "eu-west",
-		Proxies: func() []string { return []string{"10.1.0.1:443", "10.2.0.1:443", "10.3.0.1:443"} },
+		Proxies: func() []string { return []string{"10.1.0.1:443", "10.1.0.2:443", "10.2.0.1:443"} },
 		Address: officeAddress, Listen: func() (net.Listener, error) { return d.office.Listen(0) }, Dial: d.office.Dial,
 	})
 	r.TakeSteps()
 
 	t.Log("the new CLI and module, in an apply of their own")
 	d.Env = env
-	before := d.hasNodes(3, "ap-1", "eu-1", "us-1")
+	before := d.hasNodes(3, "eu-1", "eu-2", "us-1")
 	d.terraform("rm -r modules && mv new-modules modules && terraform init -upgrade")
 	r.During(d.dialReadyProxy, d.applyUntilStable)
 
@@ -104,7 +104,7 @@ func TestReleaseUpgradeRehearsalOfHostsModule(t *testing.T) {
 		}
 		r.During(d.dialReadyProxy, d.applyUntilStable)
 
-		for name, n := range d.hasNodes(3, "ap-1", "eu-1", "us-1") {
+		for name, n := range d.hasNodes(3, "eu-1", "eu-2", "us-1") {
 			if was := before[name]; n.Node.Id != was.Node.Id || (n.Report.Version != was.Report.Version) != upgrade {
 				t.Errorf("%s is %s with version %s, and was %s with %s; want the same node, upgraded = %t",
 					name, n.Node.Id, n.Report.Version, was.Node.Id, was.Report.Version, upgrade)
