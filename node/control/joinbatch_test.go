@@ -4,8 +4,9 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"log/slog"
+	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"sync"
@@ -285,14 +286,9 @@ func TestBatchDoesNotUseFeatureThatJoiningNodeLacks(t *testing.T) {
 
 func TestCallerThatGivesUpDoesNotAffectItsBatch(t *testing.T) {
 	t.Parallel()
-	var warned atomic.Bool
-	w := startChurn(t, func(c *control.Config) {
-		c.Logger = slog.New(slog.NewTextHandler(io.Discard, &slog.HandlerOptions{
-			ReplaceAttr: func(_ []string, a slog.Attr) slog.Attr {
-				warned.CompareAndSwap(false, a.Value.String() == "join refused")
-				return a
-			}}))
-	})
+	log := must.Get(os.Create(filepath.Join(t.TempDir(), "log")))
+	t.Cleanup(func() { log.Close() })
+	w := startChurn(t, func(c *control.Config) { c.Logger = slog.New(slog.NewTextHandler(log, nil)) })
 	j := w.newProxies(w.secret, "eu-west", "gone", "stays")
 	ctx, cancel := context.WithCancel(t.Context())
 	gone := func() error { return errOf2(w.Provision.Join(ctx, j[0].attempt())) }
@@ -304,8 +300,9 @@ func TestCallerThatGivesUpDoesNotAffectItsBatch(t *testing.T) {
 	if w.node(j[0]) != nil {
 		t.Error("the node that gave up has a record, want none")
 	}
-	if warned.Load() {
-		t.Error("the leader logged a refused join, want no warning about a node that gave up")
+	if got := string(must.Get(os.ReadFile(log.Name()))); strings.Contains(got, "join refused") ||
+		!strings.Contains(got, "stopped before its join") {
+		t.Errorf("the leader's log is:\n%s\nwant the abandoned join in it, but not as a refusal", got)
 	}
 }
 

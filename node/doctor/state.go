@@ -63,7 +63,8 @@ func checkKeys(v *state.View, untried map[string]bool, now time.Time) (out []*ia
 	warned := map[string]bool{}
 	for _, w := range health.JoinKeyWarnings(v.Keyring, now) {
 		warned[w.Subject] = true
-		key := health.About(warn.DefaultCode(w.Kind), "key "+v.Keyring.Keys[w.Subject].Name, diag.Key.Ref(w.Subject))
+		key := health.About(warn.DefaultCode(w.Kind), "key "+v.Keyring.Keys[w.Subject].Name,
+			diag.Key.Ref(w.Subject))
 		out = append(out, area.Finding(key, w.Text, compat.VerbFirst(w.Command)))
 	}
 
