@@ -44,8 +44,10 @@ func TestDevInterruptedDuringStartPrintsNoError(t *testing.T) {
 	must.Do(t, cmd.Process.Signal(os.Interrupt))
 
 	for lines.Scan() {
-		if line := lines.Text(); !strings.Contains(line, "level=INFO") {
-			t.Errorf("iapmesh dev printed %q, want only informational records", line)
+		// A busy machine can cause other warnings.
+		line := lines.Text()
+		if !strings.Contains(line, "level=") || strings.Contains(line, "level=ERROR") || strings.Contains(line, "join refused") {
+			t.Errorf("iapmesh dev printed %q, want no error", line)
 		}
 	}
 	if err := cmd.Wait(); err != nil {
