@@ -258,6 +258,9 @@ func (w *wideCluster) bootstrap() {
 func (w *wideCluster) configuration() string {
 	var upstreams strings.Builder
 	for _, region := range []string{"eu", "us", "ap"} {
+		if !slices.ContainsFunc(w.servers, func(s *server) bool { return s.region == region && s.isProxy() }) {
+			continue // the mesh would warn about an upstream that no proxy can use
+		}
 		fmt.Fprintf(&upstreams, "- {url: 'http://%s:8080', region: %s}\n", w.network.Host("app-"+region).Address(),
 			region)
 	}
