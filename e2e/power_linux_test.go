@@ -216,8 +216,11 @@ func (s *powerStory) keepsRevocationsWhileStateIsUnwritable() {
 	if _, err := s.sends(dev.Client(s.ClientConfig(s.proxy.Dial)), signedOut, http.MethodPost, "/.iapmesh/sign_out"); err != nil {
 		s.T.Fatal(err)
 	}
+	// If the proxy could still save the age of its view, it would know after the restart that its stored state
+	// is older than that view, and would serve nobody.
+	state, age := filepath.Join(s.proxy.Data, "replica/state"), filepath.Join(s.proxy.Data, "freshness.json")
 	chattr := func(change string) {
-		if err := harness.Exec("chattr", change, filepath.Join(s.proxy.Data, "replica/state")); err != nil {
+		if err := harness.Exec("chattr", change, state, age); err != nil {
 			s.T.Fatal(err)
 		}
 	}
