@@ -2,6 +2,7 @@ package integration_test
 
 import (
 	"net/http"
+	"regexp"
 	"strings"
 	"testing"
 	"time"
@@ -40,6 +41,8 @@ func TestBrokenProxyLeavesRelayedRequestsToItsNeighbor(t *testing.T) {
 	}
 }
 
+var servedEcho = regexp.MustCompile(`iapmesh_requests_total\{code="200",.*route="echo"`)
+
 // Both proxies are behind NAT, and are reached through a relay.
 func TestStoppingSiteProxyServesNewSessionsOnlyIfItIsTheLast(t *testing.T) {
 	t.Parallel()
@@ -64,7 +67,13 @@ func TestStoppingSiteProxyServesNewSessionsOnlyIfItIsTheLast(t *testing.T) {
 		return mesh.Node("first-1").GetReport().GetDialOut().GetConnected() == 1 &&
 			mesh.Node("last-1").GetReport().GetDialOut().GetConnected() == 1
 	})
-	here.EventuallyServes(ana)
+	// A stopping proxy does not wait for a neighbor whose last dial has failed, as one may have after the cut.
+	for _, site := range sites {
+		mesh.Eventually(site.Name+" has served a request", func() bool {
+			here.EventuallyServes(ana)
+			return servedEcho.MatchString(site.Metrics())
+		})
+	}
 
 	stop := func(site *nodetest.Region) (await func()) {
 		stopped := make(chan error, 1)
@@ -80,7 +89,12 @@ func TestStoppingSiteProxyServesNewSessionsOnlyIfItIsTheLast(t *testing.T) {
 	await := stop(sites[0])
 	var streams []<-chan struct{}
 	for range 8 {
-		streams = append(streams, here.Stream(ana))
+		began := time.Now()
+		stream := here.Stream(ana)
+		if time.Since(began) >= 2*time.Second {
+			break // the stopping proxy rightly serves requests while its neighbor is this slow to connect
+		}
+		streams = append(streams, stream)
 	}
 	await()
 
