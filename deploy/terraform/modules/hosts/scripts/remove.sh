@@ -6,6 +6,9 @@
 take_lock() {
 	local file holder
 	file=${TMPDIR:-/tmp}/iapmesh-terraform-$(id -u)-$PPID.lock
+	# The mesh may need this node only because another is down. If that one is being removed too, it must go first.
+	while is_needed && briefly is_locked "$file"; do sleep 1; done
+
 	until ln -s $$ "$file" 2>/dev/null; do
 		[ -w "$(dirname "$file")" ] || die "cannot write $file"
 		if holder=$(readlink "$file") && ! kill -0 "$holder" 2>/dev/null && [ "$(readlink "$file")" = "$holder" ]; then rm -f "$file"; fi
@@ -13,6 +16,10 @@ take_lock() {
 	done
 	lock=$file
 }
+
+is_locked() { [ -L "$1" ] && kill -0 "$(readlink "$1")" 2>/dev/null; }
+
+is_needed() { ! may --stop && objections_are 'length > 0'; }
 
 # reach reports whether the machine is reachable over SSH. It waits the full timeout only while the node is live.
 reach() {
