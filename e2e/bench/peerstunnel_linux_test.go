@@ -50,7 +50,7 @@ func (p *peer) openTunnel(t *testing.T) (user, application net.Conn) {
 		"upstreams: [{url: 'tcp://%s', region: %s}], allow: [{authenticated: true}]}", m.Hosts.Echo, l.Addr(), far.Name))
 	m.Run("apply", "-f", file, "--wait")
 	env := append(slices.Clone(m.Env), "SSL_CERT_FILE="+m.CAFile, "XDG_CONFIG_HOME="+t.TempDir())
-	m.Person("ana").SignsInCommandLine(m.In(near.Name), m.Hosts.Echo, env)
+	m.Person("ana").SignsInWith(p.program, m.In(near.Name), m.Hosts.Echo, env)
 
 	local, out := harness.FreeAddress(t), &harness.Output{}
 	cmd := exec.CommandContext(t.Context(), p.program, "connect",

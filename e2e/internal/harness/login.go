@@ -4,7 +4,6 @@ package harness
 
 import (
 	"bufio"
-	"cmp"
 	"errors"
 	"fmt"
 	"io"
@@ -20,13 +19,19 @@ import (
 // person's browser.
 func (p *Person) SignsInCommandLine(here Region, host string, env []string) {
 	p.T.Helper()
+	p.SignsInWith(Binary(p.T), here, host, env)
+}
+
+// SignsInWith is like SignsInCommandLine, but runs the given binary.
+func (p *Person) SignsInWith(program string, here Region, host string, env []string) {
+	p.T.Helper()
 	Eventually(p.T, DoneWithin, "the certificate names the new hosts", func() error {
 		_, err := p.Tries(here, host, "/")
 		return err
 	})
 
 	at := strings.TrimPrefix(here.URL(host, ""), "https://")
-	cmd := exec.Command(cmp.Or(p.Mesh.program, Binary(p.T)), "login", at, "--no-browser")
+	cmd := exec.Command(program, "login", at, "--no-browser")
 	cmd.Env, cmd.Dir = env, p.Mesh.Dir
 	code, err := cmd.StdinPipe()
 	shown, shownErr := cmd.StderrPipe()
