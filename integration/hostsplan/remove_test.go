@@ -1,13 +1,16 @@
 package hostsplan_test
 
 import (
+	"fmt"
 	"os"
 	"path/filepath"
+	"strconv"
 	"sync"
 	"testing"
 	"time"
 
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+	"github.com/iapmesh/iapmesh/testkit/must"
 	"github.com/iapmesh/iapmesh/testkit/tier"
 	"github.com/iapmesh/iapmesh/testkit/waittest"
 )
@@ -36,7 +39,28 @@ func TestRemoveKeepsProxyWhoseNeighborIsDown(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 
-	wantCalls(t, newRollout(t, meshWithLostProxy()).remove("up", "these proxies are down: lost"))
+	// Deleting the lost node from the mesh alone would let the next apply remove the last proxy that runs.
+	const advice = "these proxies are down: lost. Repair them, or add another proxy first. " +
+		"If a host is down for good, remove it from hosts too, and apply again."
+	wantCalls(t, newRollout(t, meshWithLostProxy()).remove("up", advice))
+}
+
+func TestRemoveWithoutLeaderDoesNotWaitForOtherRemovals(t *testing.T) {
+	t.Parallel()
+	tier.LongWithoutRace(t)
+	w := meshWithLostProxy()
+	w.Status = status{}
+	r := newRollout(t, w)
+
+	// The test is both the scripts' parent, after which the lock is named, and a removal that holds the lock.
+	lock := filepath.Join(r.dir, fmt.Sprintf("iapmesh-terraform-%d-%d.lock", os.Getuid(), os.Getpid()))
+	must.Do(t, os.Symlink(strconv.Itoa(os.Getpid()), lock))
+	release := time.AfterFunc(time.Minute, func() { _ = os.Remove(lock) })
+
+	wantCalls(t, r.remove("up", "The host was not changed. Start the control nodes, and apply again."))
+	if !release.Stop() {
+		t.Error("the removal waited for the lock, want it to give up on the mesh first")
+	}
 }
 
 // Terraform starts the removals of one apply in any order.

@@ -175,7 +175,7 @@ func TestJudgeKeepsLastProxies(t *testing.T) {
 	checkJudgments(t, map[string]judgment{
 		"one of a region's two":    {mesh: pair, stop: "p"},
 		"both":                     {pair, "p", "q", "last_proxy: Region eu would have no proxy without p, q"},
-		"the other is down":        {pair + " down", "p", "", "last_proxy: these proxies are down: q"},
+		"the other is down":        {pair + " down", "p", "", "last_proxy: these proxies are down: q. Repair them, or add another"},
 		"the other has stopped":    {pair + " stopped", "p", "", "last_proxy: are down: q"},
 		"the other serves nobody":  {pair + " broken", "p", "", "last_proxy: are down: q"},
 		"the other has left":       {mesh: pair + " left", stop: "p"},

@@ -41,8 +41,7 @@ func (o outage) lastProxy(served string, group []node) []Objection {
 	if draining := where(group, health.IsDraining); len(draining) > 0 {
 		text += ", because these proxies are draining: " + names(draining) + ". Wait until they have restarted."
 	} else if down := where(group, not(serves)); len(down) > 0 {
-		text += ", because these proxies are down: " + names(down) + ". Repair them first, or remove them from " +
-			"the mesh."
+		text += ", because these proxies are down: " + names(down) + ". Repair them, or add another proxy first."
 	} else {
 		text += ". Change one proxy at a time."
 	}

@@ -21,6 +21,19 @@ is_locked() { [ -L "$1" ] && kill -0 "$(readlink "$1")" 2>/dev/null; }
 
 is_needed() { ! may --stop && objections_are 'length > 0'; }
 
+# await_turn waits for the mesh before it takes the lock, so that the removals of one apply give up together.
+await_turn() {
+	if ! read_status 2>/dev/null; then
+		say "waiting for the mesh, which has no leader or does not answer"
+		await_mesh "The host was not changed. Start the control nodes, and apply again. $(forget_hint)"
+	fi
+	take_lock
+}
+
+forget_hint() {
+	echo "If the mesh is gone for good, set IAPMESH_FORGET=$name, which leaves the node and its keys on the machine"
+}
+
 # reach reports whether the machine is reachable over SSH. It waits the full timeout only while the node is live.
 reach() {
 	connect "$timeout" holds 'any(me; .live)' || { say "$(refusal)"; return 1; }
@@ -29,26 +42,26 @@ reach() {
 
 # vacate removes the node from the mesh and cleans up its machine.
 vacate() {
-	local reached=true forget="To go on without it, set IAPMESH_FORGET=$name"
+	local reached=true
 	reach || reached=false
 	if $reached && ! { ours && joined; } && [ ! -e "$profile" ]; then
 		! ours || must uninstall
 		return
 	fi
-	[ -e "$profile" ] || die "there is no profile $profile. Put an owner's profile there. $forget"
-	await_mesh "$forget"
+	[ -e "$profile" ] || die "there is no profile $profile. Put an owner's profile there. $(forget_hint)"
+	await_mesh
 	if ! $reached; then
 		local had
 		had=$(status me.node.id)
 		delete_lost
 		[ -z "$had" ] || say "warning: its last audit records may be missing, so iapmesh verify audit fails until you accept that"
 		[ -z "$had" ] && [ "$facts" = "$here/former" ] ||
-			say "warning: $address did not answer, and may still have /etc/iapmesh/files and /var/lib/iapmesh. Empty it if it returns"
+			say "warning: $address did not answer, and may still have /etc/iapmesh/files and /var/lib/iapmesh. If it returns, purge its package and delete /etc/iapmesh"
 	elif ours && joined; then
 		[ "$(machine .node.mesh_id)" = "$(status .mesh_id)" ] || die "$profile is for another mesh"
 		if [ -n "$(status "members | select(.node.id == $(machine '.node.node_id | tojson')).node.id")" ]; then
 			[ -z "$machine_id" ] || require_copies # the records that uninstall keeps would go with the machine
-			leave
+			stay_hint='If a host is down for good, remove it from hosts too, and apply again.' leave
 		fi
 		must uninstall
 	else
@@ -68,7 +81,7 @@ remove() {
 	if forgotten; then
 		say "warning: forgotten. Neither its machine nor the mesh was changed"
 	else
-		[ ! -e "$profile" ] || take_lock
+		[ ! -e "$profile" ] || await_turn
 		vacate
 		at_former_places vacate_unless_done
 		if [ -e "$profile" ] && holds 'any(members; .node.name == $name)'; then

@@ -114,16 +114,18 @@ require_copies() {
 		die "it stays in the mesh. $(cat "$here/why") $(loss_hint)"
 }
 
+stay_if_needed() { can_stop || leave_out "it stays in the mesh. $(cat "$here/why")${stay_hint:+ $stay_hint}"; }
+
 # prepare_departure waits until the node can safely leave the mesh.
 prepare_departure() {
 	require_successors
 	if [ "$(status 'any(controls; .node.name == $name)')" != true ]; then
-		can_stop || leave_out "it stays in the mesh. $(cat "$here/why")"
+		stay_if_needed
 		return
 	fi
 	renew
 	await_no_two_voters
-	can_stop || leave_out "it stays in the mesh. $(cat "$here/why")"
+	stay_if_needed
 	give_up_lead
 	await_no_two_voters
 }
