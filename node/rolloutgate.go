@@ -134,19 +134,32 @@ const noLeaderYet = "this node has not caught up with a leader. Check what the u
 // check returns what keeps the node from working as a member of the mesh, or "".
 func (g *rolloutGate) check(ctx context.Context) string {
 	k := g.views.Snapshot()
-	if k == nil || time.Since(g.membership.LastAnswer()) >= membership.AnswerWithin ||
-		g.membership.CatchingUp() {
+	if k == nil || time.Since(g.membership.LastAnswer()) >= membership.AnswerWithin {
 		return noLeaderYet
 	}
+	catchingUp := g.membership.CatchingUp()
+
+	// These causes come first, because they also keep a node from catching up.
 	if reason := g.checkNewName(ctx); reason != "" {
 		return reason
 	}
+	if reason := g.checkInbound(ctx, k); reason != "" {
+		return reason
+	}
+
+	if catchingUp {
+		return noLeaderYet
+	}
+	return ""
+}
+
+// checkInbound requires a control node to accept connections. This node counts towards the majority, so that
+// one peer with a broken network cannot hold up the rollout that repairs it.
+func (g *rolloutGate) checkInbound(ctx context.Context, k *keyring.Snapshot) string {
 	if g.control == nil {
 		return ""
 	}
 
-	// A control node must also accept connections. This node counts towards the majority, so that one peer
-	// with a broken network cannot hold up the rollout that repairs it.
 	reached, missed := g.askPeersToConnect(ctx, k)
 	switch {
 	case len(missed) > len(reached):

@@ -76,7 +76,16 @@ func TestUpdatedControlNodeIsNotReadyUntilPeersCanConnectToIt(t *testing.T) {
 
 	mesh.BlockInbound(updated.Name, false)
 	restartAtRevision(updated, "a")
-	awaitGated(t, mesh, updated, "cannot connect to it at "+updated.API())
+	cause := "cannot connect to it at " + updated.API() + ". Check its DNS record"
+	awaitGated(t, mesh, updated, cause)
+
+	// A node that has missed a commit cannot catch up either, which must not hide the cause.
+	mesh.AddNode("edge", "proxy")
+	restartAtRevision(updated, "a")
+	mesh.Eventually("the node that is behind names the cause", func() bool {
+		_, body := updated.Health()
+		return strings.Contains(body, cause)
+	})
 
 	// One peer that cannot connect does not hold up the rollout, which may be about to repair that peer.
 	heal := mesh.CutLink(other.Name, updated.Name)
