@@ -41,7 +41,7 @@ func TestRemoveKeepsProxyWhoseNeighborIsDown(t *testing.T) {
 
 	// Deleting the lost node from the mesh alone would let the next apply remove the last proxy that runs.
 	const advice = "these proxies are down: lost. Repair them, or add another proxy first. " +
-		"If a host is down for good, remove it from hosts too, and apply again."
+		"Removals run first, so put up back into hosts until another host has joined."
 	wantCalls(t, newRollout(t, meshWithLostProxy()).remove("up", advice))
 }
 

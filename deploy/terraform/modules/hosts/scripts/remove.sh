@@ -30,6 +30,11 @@ await_turn() {
 	take_lock
 }
 
+needed_hint() {
+	echo "Removals run first, so put $name back into hosts until another host has joined. Or remove the hosts that are" \
+		"down too, but a region that is left without a proxy stops serving its routes. If you already have, apply again."
+}
+
 forget_hint() {
 	echo "If the mesh is gone for good, set IAPMESH_FORGET=$name, which leaves the node and its keys on the machine"
 }
@@ -61,7 +66,7 @@ vacate() {
 		[ "$(machine .node.mesh_id)" = "$(status .mesh_id)" ] || die "$profile is for another mesh"
 		if [ -n "$(status "members | select(.node.id == $(machine '.node.node_id | tojson')).node.id")" ]; then
 			[ -z "$machine_id" ] || require_copies # the records that uninstall keeps would go with the machine
-			stay_hint='If a host is down for good, remove it from hosts too, and apply again.' leave
+			stay_hint=$(needed_hint) leave
 		fi
 		must uninstall
 	else
