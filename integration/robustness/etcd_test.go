@@ -8,6 +8,7 @@ import (
 	"net"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"sync"
@@ -210,7 +211,7 @@ func TestEtcdRestoreIsReportedAfterRestart(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 
-	backedOff := &logWatch{text: "retry_in=6.4s"}
+	backedOff := &logWatch{pattern: regexp.MustCompile(` region=c1 .* retry_in=6\.4s`)}
 	c := startCluster(withNodeLog{t, backedOff}, parseSequence(t, "etcd 1; crash log"), nodetest.Patience)
 	defer c.stop()
 

@@ -5,6 +5,7 @@ import (
 	"io"
 	"os"
 	"path/filepath"
+	"regexp"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -48,14 +49,14 @@ type withNodeLog struct {
 
 func (t withNodeLog) NodeLog() io.Writer { return t.to }
 
-// logWatch is a node log that notes when a record contains a text.
+// logWatch is a node log that notes when a record matches a pattern.
 type logWatch struct {
-	text string
-	seen atomic.Bool
+	pattern *regexp.Regexp
+	seen    atomic.Bool
 }
 
 func (w *logWatch) Write(record []byte) (int, error) {
-	if strings.Contains(string(record), w.text) {
+	if w.pattern.Match(record) {
 		w.seen.Store(true)
 	}
 	return len(record), nil

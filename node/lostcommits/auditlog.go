@@ -40,10 +40,6 @@ const (
 	// restoreDenialsBack is how far a leader searches back from its last known change. It allows for clock
 	// skew, and for earlier leaders that could not reach an aggregator.
 	restoreDenialsBack = 24 * time.Hour
-	// backlogTicks is the number of ticks after which the leader queries an aggregator a second time, if it had
-	// been unreachable. Nodes retry their uploads at least every 15 seconds, so its first answer may lack the
-	// records that waited on the control nodes.
-	backlogTicks = int(30 * time.Second / restoreDenialsEvery)
 )
 
 // restoreForgottenDenials searches the audit logs whenever this node becomes the leader. Control nodes record
@@ -53,7 +49,7 @@ const (
 func (r *Restorer) restoreForgottenDenials(ctx context.Context) error {
 	var term uint64
 	var tick int
-	nextQuery := map[string]int{}            // by aggregator, the tick of its next query in this term
+	queries := schedule{}                    // in this term
 	failures := map[string]retrylog.Streak{} // by aggregator, in this term
 	var restored denialSet                   // denials reapplied in this term
 	for range wait.Ticks(ctx, restoreDenialsEvery) {
@@ -69,7 +65,7 @@ func (r *Restorer) restoreForgottenDenials(ctx context.Context) error {
 
 		if term != uint64(began.Term) {
 			term, restored = uint64(began.Term), denialSet{}
-			clear(nextQuery)
+			clear(queries)
 			clear(failures)
 		}
 		if r.Now().Sub(began.Since) > restoreDenialsFor {
@@ -77,7 +73,7 @@ func (r *Restorer) restoreForgottenDenials(ctx context.Context) error {
 		}
 
 		for _, aggregator := range r.Aggregators(r.Source.Load()) {
-			if tick < nextQuery[aggregator.ID] {
+			if !queries.isDue(aggregator.ID, tick) {
 				continue
 			}
 
@@ -85,12 +81,9 @@ func (r *Restorer) restoreForgottenDenials(ctx context.Context) error {
 			if ctx.Err() != nil {
 				continue
 			}
+			queries.note(aggregator.ID, tick, err == nil)
 			if err == nil {
-				nextQuery[aggregator.ID] = math.MaxInt
-				if _, wasUnreachable := failures[aggregator.ID]; wasUnreachable {
-					nextQuery[aggregator.ID] = tick + backlogTicks
-					delete(failures, aggregator.ID)
-				}
+				delete(failures, aggregator.ID)
 				continue
 			}
 
