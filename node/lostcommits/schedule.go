@@ -6,7 +6,7 @@ import (
 )
 
 // backlogTicks is the number of ticks between an aggregator's first answer and the second query. Nodes retry
-// their uploads at least every 15 seconds.
+// their uploads after at most 15 seconds, plus up to half of that as jitter.
 const backlogTicks = int(30 * time.Second / restoreDenialsEvery)
 
 // schedule holds the tick of the next query to each aggregator that answered the last one. An aggregator must
